@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.frontend.options.option_words import by_flag
+from orch_runtime.frontend.options.run_flags import declared
 from tests.support.run_options import parse_run
 
 FILE = Path("orch.toml")
@@ -110,7 +110,7 @@ def test_a_mistake_is_refused_with_its_place(orch, text, message):
 
 
 @pytest.mark.parametrize(
-    "flag", [flag for flag, option in by_flag().items() if option.type.name.startswith(("integer", "float"))]
+    "flag", [option.opts[0] for option in declared() if option.type.name.startswith(("integer", "float"))]
 )
 def test_every_number_out_of_range_is_refused_with_its_line(flag):
     FILE.write_text(f"[run]\n\n{flag[2:]} = -1")

@@ -18,7 +18,7 @@ from orch_runtime.agent import scaled_workers
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.commands import run as run_command
 from orch_runtime.cluster.submit import launch
-from orch_runtime.frontend.options import config_file, option_words, recorded_options, run_checks
+from orch_runtime.frontend.options import changed_arguments, config_file, option_table, recorded_options, run_checks
 from orch_runtime.frontend.options.file_options import FileOptions
 from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
 from orch_runtime.frontend.options.run_options import RunOptions
@@ -60,7 +60,7 @@ def machine(monkeypatch, gpus: int, cores: int) -> None:
 def run(line: str, *args: str, saves: int = 10, status: str = "stopped") -> RunOptions:
     """Leave the files of a run with these options, and a checkpoint of step `saves` unless that is 0."""
     options = parse_run([*shlex.split(line), "train.py", *args])
-    start = recorded_options.for_checkpoints((*options.implied, *options.typed))
+    start = recorded_options.for_checkpoints(options.merged)
     spec = replace(options.spec("mine"), start_options=start)
     folder = folders.claim(folders.home(), "mine")
     job = folder.describe(
@@ -272,8 +272,8 @@ def test_without_the_folder_the_checkpoint_supplies_all_but_private_options():
 
 def test_secrets_are_neither_announced_nor_stored_in_checkpoints():
     words = ("--sync-opt", "api-key=hunter2")
-    assert option_words.shown(option_words.parse(words)) == "--sync-opt ..."
-    assert "hunter2" not in repr(recorded_options.for_checkpoints(words))
+    assert option_table.shown(option_table.parse(words)) == "--sync-opt ..."
+    assert "hunter2" not in repr(recorded_options.for_checkpoints(option_table.parse(words)))
 
 
 @pytest.mark.parametrize(
@@ -400,5 +400,5 @@ def test_a_submitted_job_keeps_its_hosts_when_the_file_changes():
 
 @pytest.mark.parametrize("misplaced", [("--notify", "slack://A/B/hunter2"), ("--notify=slack://A/B/hunter2",)])
 def test_a_notification_url_after_the_script_stays_out_of_the_history(misplaced):
-    sentence = recorded_options.describe_arguments(("--lr", "1", *misplaced), ("--lr", "1"))
+    sentence = changed_arguments.describe_arguments(("--lr", "1", *misplaced), ("--lr", "1"))
     assert sentence.endswith("(missing: --notify ...)")

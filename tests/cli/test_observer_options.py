@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
-from orch_runtime.frontend.options import flags_after_script, option_words, recorded_options
+from orch_runtime.frontend.options import flags_after_script, option_table, recorded_options
 from orch_runtime.frontend.output import resume_command
 from tests.support.notifications import SECRET, receiving
 from tests.support.run_options import parse_run
@@ -51,6 +51,6 @@ def test_no_printed_command_or_checkpoint_has_the_url(url, line):
     resumes, anew = resume_command.typed(job), resume_command.typed(job, resumes=False)
     assert resumes.endswith("train.py --notify own") and "..." not in resumes
     assert anew.endswith("... train.py --notify own")
-    others = option_words.shown(option_words.parse(options.typed)), recorded_options.for_checkpoints(options.typed)
+    others = option_table.shown(options.merged), recorded_options.for_checkpoints(options.merged)
     assert SECRET in options.observers
     assert SECRET not in str([resumes, anew, others, job.spec, flags_after_script.unknown(options)])

@@ -12,8 +12,9 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.options import Option
 from orch_core.plugins import Plugins
-from orch_runtime.frontend.options import run_checks, run_options
-from orch_runtime.frontend.options.run_options import RunOptions, split_run
+from orch_runtime.frontend.options import resumed_job, run_checks
+from orch_runtime.frontend.options.command_line import split_run
+from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.resume.find_checkpoints import Resumed
 from tests.support.run_options import parse_run
 
@@ -450,7 +451,7 @@ def test_an_interface_is_given_by_names_and_not_by_an_address():
 
 def test_a_resumed_job_keeps_its_processes_per_worker_unless_others_are_given(monkeypatch):
     resumed = Resumed("job", 0, "checkpoints", ("name",), 5, procs_per_worker=4)
-    monkeypatch.setattr(run_options, "_resumed", lambda *_: resumed)
+    monkeypatch.setattr(resumed_job, "find", lambda *_: resumed)
     monkeypatch.setattr(run_checks, "gpus", lambda: 8)
     asked = parse_run(["--resume", "train.py"]).asked
     assert (asked.procs_per_worker, asked.workers) == (4, 2)

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from orch_runtime.frontend.options.run_options import RunCommand, RunOptions
+from orch_runtime.frontend.options.run_command import RunCommand
+from orch_runtime.frontend.options.run_options import RunOptions
 
 
 def parse_run(argv: Sequence[str]) -> RunOptions:

@@ -19,32 +19,18 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
-from orch_runtime.frontend.options import launcher_options, observer_options
+from orch_runtime.frontend.options import job_settings
+from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.network_options import check_addresses, option, token, token_options
-from orch_runtime.frontend.options.run_options import RunCommand
+from orch_runtime.frontend.options.option_values import OptionValues
+from orch_runtime.frontend.options.run_command import RunCommand
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
 
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import ClusterState
 
-RESUME_OPTIONS = ("resume", "resume_from", "auto_resume")  # redefined below, because the workers search for checkpoints
-EXCLUDED_OPTIONS = (
-    "coordinators",
-    "summary",
-    "without",
-    "config",
-    "profile",
-    "show_config",
-    "no_dashboard",
-    "dashboard",
-    "dashboard_plugin",
-    "dashboard_port",
-    "dashboard_host",
-    "dashboard_url",
-    *RESUME_OPTIONS,
-    *observer_options.NAMES,
-    *launcher_options.NAMES,
-)  # options of `orch run` that are not inherited
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
@@ -55,7 +41,8 @@ class CoordinatorCommand(RunCommand):
         super().__init__(lambda _: 0)
         self.name = "coordinator"
         self.help = "Run one coordinator of a multi-host job. `orch agent` starts the workers."
-        self.params = [param for param in self.params if param.name not in EXCLUDED_OPTIONS]
+        excluded = {flag.key for flag in FLAGS.values() if not (flag.field or flag.for_coordinator)}
+        self.params = [param for param in self.params if param.name not in excluded]
         self.params += [
             option("--id", metavar="ID", help="The ID of this coordinator, as in --replica."),
             option(
@@ -64,7 +51,7 @@ class CoordinatorCommand(RunCommand):
                 metavar="ID=HOST:PORT,PORT",
                 help="A coordinator's address, and its port for the other coordinators. Give it for every coordinator.",
             ),
-            click.Option(
+            click.Option(  # unlike with `orch run`, the workers search for the checkpoints
                 ["--resume", "resumes"],
                 is_flag=True,
                 help="Continue from the newest checkpoint of a job with this name, on whichever host it is.",
@@ -77,6 +64,10 @@ class CoordinatorCommand(RunCommand):
             ),
             *token_options(),
         ]
+
+    def _merged(self, values: OptionValues, split: Split) -> RunOptions:
+        """Use neither a configuration file nor a resumed job's options, which could differ between the hosts."""
+        return job_settings.build(values, split, None)
 
     def invoke(self, ctx: click.Context) -> int:
         given: dict[str, Any] = ctx.params

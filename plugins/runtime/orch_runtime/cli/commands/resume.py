@@ -10,9 +10,10 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
-from orch_runtime.frontend.options import option_words
-from orch_runtime.frontend.options.kept_options import KeptOptions
-from orch_runtime.frontend.options.run_options import split_own
+from orch_runtime.frontend.options import option_table
+from orch_runtime.frontend.options.command_line import split_own
+from orch_runtime.frontend.options.option_layer import OptionLayer
+from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.output import job_outcome, resume_command
 from orch_runtime.frontend.resume import find_checkpoints, missing_marks
 
@@ -59,16 +60,15 @@ def _with_variables(words: tuple[str, ...]) -> tuple[str, ...]:
     """Return arguments after `orch` with the values of variables in place of the job's, which as flags would win."""
     if words[0] != "run":
         return words
-    own, variables = split_own(words[1:]), option_words.of_environment(os.environ)
-    recorded = option_words.parse(own)
-    names = [str(option_words.by_flag()[flag].envvar) for flag in variables if variables[flag] != recorded.get(flag)]
+    own, variables = split_own(words[1:]), option_table.of_environment(os.environ)
+    recorded = option_table.parse(own)
+    names = [str(FLAGS[flag].variable) for flag in variables if variables[flag] != recorded.get(flag)]
     if not names:
         return words
     click.echo(f"orch: the environment comes before the job's own options: {', '.join(names)}", err=True)
-    kept = KeptOptions(variables, ())
-    kept.fill_in(recorded)
-    new = option_words.as_words({flag: values for flag, values in variables.items() if flag in recorded})
-    return ("run", *option_words.as_words(kept.options), *new, *words[1 + len(own) :])
+    kept = OptionLayer(variables).fill_in(recorded)
+    new = option_table.as_words({flag: values for flag, values in variables.items() if flag in recorded})
+    return ("run", *option_table.as_words(kept), *new, *words[1 + len(own) :])
 
 
 def _await_end(path: Path) -> None:

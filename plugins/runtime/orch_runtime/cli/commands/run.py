@@ -17,7 +17,8 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
 from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
-from orch_runtime.frontend.options.run_options import RunCommand, RunOptions
+from orch_runtime.frontend.options.run_command import RunCommand
+from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.mode_traits import traits_of
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ def execute(options: RunOptions) -> int:
     if not traits_of(options.asked.mode).script_saves:
         from orch_runtime.frontend.options.recorded_options import for_checkpoints
 
-        start_options = for_checkpoints((*options.implied, *options.typed))
+        start_options = for_checkpoints(options.merged)
         options = replace(options, asked=replace(options.asked, start_options=start_options))
     if options.on is not None:
         from orch_runtime.cluster.submit import launch

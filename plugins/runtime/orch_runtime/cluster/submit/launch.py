@@ -26,8 +26,9 @@ from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.frontend import code_pinning
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.network_options import warn
+from orch_runtime.frontend.options.resumed_job import earlier_submission
 from orch_runtime.frontend.options.run_checks import visible_processes
-from orch_runtime.frontend.options.run_options import RunOptions, earlier_submission
+from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.agent.fleet_size import needed_agents

@@ -22,7 +22,7 @@ from orch_runtime.cluster.submit import attached_terminal
 from orch_runtime.cluster.submit.submit_host_daemon import FAILED, Messages
 from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.frontend.agent_runner import startup_notes, supervise
-from orch_runtime.frontend.options.observer_options import hide_secrets
+from orch_runtime.frontend.options.secret_values import hide_secrets
 from orch_runtime.frontend.output.resume_command import as_typed
 
 PIPE = "ORCH_DETACH_PIPE"  # set only for the background process: the pipe's descriptor

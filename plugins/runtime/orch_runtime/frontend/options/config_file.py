@@ -1,7 +1,7 @@
 """The reader of `orch.toml`, and of the tables under `tool.orch` in `pyproject.toml`.
 
-Each key becomes the words of its flag, so the file and the command line share all checks. An error names the line but
-never quotes it, because it may hold a secret.
+Each key names an option of `orch run`, whose declaration checks the value as it does on the command line. An error
+names the line but never quotes it, because it may hold a secret.
 """
 
 import codecs
@@ -18,13 +18,13 @@ from typing import Any, NoReturn
 import click
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.frontend.options.option_words import KEYED, Options, as_words, by_flag
+from orch_runtime.frontend.options.flag_declaration import Flag
+from orch_runtime.frontend.options.flag_lists import names_where
+from orch_runtime.frontend.options.option_table import Options
+from orch_runtime.frontend.options.run_flags import FLAGS
 
 OWN, PYPROJECT, OFF = "orch.toml", "pyproject.toml", "off"
 RUN, PROFILE = "run", "profile"
-ONLY_TYPED = (
-    "--resume", "--resume-from", "--without", "--no-dashboard", "--dry-run", "--config", "--profile", "--show-config",
-)  # fmt: skip
 
 Keys = tuple[str, ...]  # the path of a value in the document
 
@@ -119,15 +119,15 @@ class _Document:
         table = Table(origin)
         for key, value in self._mapping(document, keys).items():
             try:
-                option = _option(key)
-                if (flag := option.opts[0]) in (*table.options, *table.switched_off):
+                flag = _flag(key)
+                if flag.name in (*table.options, *table.switched_off):
                     raise click.UsageError(f"{key} is set twice: remove one")
-                if (values := _values(option, key, value)) is None:
-                    table.switched_off.append(flag)
+                if (values := _values(flag, key, value)) is None:
+                    table.switched_off.append(flag.name)
                     continue
-                table.options[flag] = values
+                table.options[flag.name] = values
                 if applies:
-                    click.Command(RUN, params=[option]).make_context(RUN, [*as_words({flag: values})])
+                    flag.convert(values)
             except click.UsageError as error:
                 self._refuse((*keys, key), error.format_message())
         return table
@@ -136,30 +136,30 @@ class _Document:
         raise ConfigurationError(f"{self._name}, line {_line_of(self._text, keys)}: {why}")
 
 
-def _option(key: str) -> click.Option:
-    flag = f"--{key.replace('_', '-')}"
+def _flag(key: str) -> Flag:
+    name = f"--{key.replace('_', '-')}"
     if key in (PROFILE, "profiles"):
         raise click.UsageError("a profile is a table [profile.NAME] beside [run], and --profile NAME selects it")
-    if flag in ONLY_TYPED:
-        raise click.UsageError(f"{key} cannot be set in a file: give {flag} on the command line")
-    if flag not in by_flag():
-        known = [name[2:] for name in by_flag() if name not in ONLY_TYPED]
-        raise click.UsageError(f"{key!r} is not an option; {_nearest(flag[2:], known) or 'see orch run --help'}")
-    return by_flag()[flag]
+    if name not in FLAGS:
+        known = [other[2:] for other in names_where(lambda flag: not flag.command_line_only)]
+        raise click.UsageError(f"{key!r} is not an option; {_nearest(name[2:], known) or 'see orch run --help'}")
+    if FLAGS[name].command_line_only:
+        raise click.UsageError(f"{key} cannot be set in a file: give {name} on the command line")
+    return FLAGS[name]
 
 
-def _values(option: click.Option, key: str, value: object) -> tuple[str, ...] | None:
+def _values(flag: Flag, key: str, value: object) -> tuple[str, ...] | None:
     """Return a TOML value as the values of its flag, or None if it switches the option off."""
-    if option.is_flag:
+    if flag.is_switch:
         if not isinstance(value, bool):
             raise click.UsageError(f"{key} must be true or false, without quotes")
         return () if value else None
     if value in ("", [], {}):
         return None
-    if isinstance(value, dict) and option.opts[0] in KEYED:
+    if isinstance(value, dict) and flag.is_keyed:
         plain = {name: str(one).lower() if isinstance(one, bool) else one for name, one in value.items()}
         return tuple(f"{name}={_word(f'{key}.{name}', one)}" for name, one in plain.items())
-    return tuple(_word(key, one) for one in (value if isinstance(value, list) and option.multiple else [value]))
+    return tuple(_word(key, one) for one in (value if isinstance(value, list) and flag.is_repeatable else [value]))
 
 
 def _word(key: str, value: object) -> str:

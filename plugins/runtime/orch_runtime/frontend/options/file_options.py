@@ -5,25 +5,20 @@ the file adds only what can neither change the weights nor delete checkpoints, a
 checkpoints of the job that it names.
 """
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
 from orch_runtime.frontend.options.config_file import Table
-from orch_runtime.frontend.options.kept_options import DEPENDENTS, KeptOptions
-from orch_runtime.frontend.options.option_words import KEYED, Options, shown, without
+from orch_runtime.frontend.options.flag_declaration import Resume
+from orch_runtime.frontend.options.flag_lists import dependents, names_where, ways_to_resume
+from orch_runtime.frontend.options.kept_options import KeptOptions
+from orch_runtime.frontend.options.option_layer import OptionLayer
+from orch_runtime.frontend.options.option_table import Options, combined, shown, without
 from orch_runtime.frontend.options.recorded_options import RecordedOptions
+from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.shared import location_of
 from orch_runtime.frontend.resume.find_checkpoints import is_of
-
-SELECTORS = ("--job", "--auto-resume", "--checkpoint", "--on")  # these decide which job is resumed
-ADDED_TO_RESUMED = (
-    "--summary", "--detach", "--workers", "--min-workers", "--max-workers", "--deal", "--transport", "--overlap",
-    "--checkpoint-every", "--keep-best", "--max-restarts", "--step-timeout",
-    "--health-check", "--grace", "--coordinators", "--spare-hosts", "--telemetry", "--notify", "--stall-after",
-    "--observer", "--observer-opt", "--dashboard", *DEPENDENTS["--dashboard"],
-)  # fmt: skip
 
 
 class FileOptions:
@@ -40,14 +35,13 @@ class FileOptions:
         self._origin, self._given = tables[-1].origin if tables else "", given
         self._options: Options = {}
         for table in tables:
-            lower = self._below(table.options, table.switched_off)
-            self._options = lower | {flag: lower.get(flag, ()) + values for flag, values in table.options.items()}
+            self._options = combined(self._below(table.options, table.switched_off), table.options)
         resumes = "--resume" in given or "--resume-from" in given
         self._options = self._below({}, [*switched_off, *["--auto-resume"] * resumes])
 
     def searches(self, script: str, args: tuple[str, ...]) -> list[Options]:
-        """Return the `SELECTORS` to try in turn: as the folder of an earlier job has them, and as the file has."""
-        own = {flag: values for flag, values in without(self._options, self._given).items() if flag in SELECTORS}
+        """Return the options that select a job, to try in turn: first an earlier job's values, then the file's."""
+        own = without(self._options, [*self._given, *names_where(lambda flag: not flag.selects_job)])
         if not own or (job := _earlier_job(own | self._given, script, args)) is None:
             return [own]
         kept = without(own, ["--on"]) | ({"--on": (job.on,)} if job.on and "--on" in own else {})
@@ -58,25 +52,26 @@ class FileOptions:
 
     def choose(self, selectors: Options, kept: KeptOptions, *, is_resumed: bool) -> Options:
         """Return the options that apply beside the `selectors` and those that a resumed job has `kept`."""
-        higher = kept.options | selectors
-        higher |= {flag: higher.get(flag, ()) + values for flag, values in self._given.items()}
+        higher = combined(kept.options, selectors, self._given)
         refused = self._refused(selectors, kept.recorded or RecordedOptions({})) if is_resumed else {}
         self._options = without(self._options, [*refused, *kept.dropped])
-        chosen = without(self._below(higher, ()), SELECTORS)
-        for flag in ("--on", "--dashboard"):  # their options may stand in the file for the jobs that use them
-            chosen = chosen if flag in chosen | higher else without(chosen, DEPENDENTS[flag])
+        chosen = without(self._below(higher, ()), names_where(lambda flag: flag.selects_job))
+        for parent in names_where(lambda flag: flag.enables_dependents):
+            if parent not in chosen | higher:  # its options may stand in the file for the jobs that use it
+                chosen = without(chosen, (flag.name for flag in dependents(parent)))
         if self._origin:
             self.messages.insert(
                 0, f"options from {self._origin}: {shown(without(selectors, refused) | chosen) or 'none'}"
             )
-        if named := without(refused, self._given.keys() - KEYED):
+        if named := without(refused, (name for name in self._given if not FLAGS[name].is_keyed)):
             self.messages.append(
                 f"a resumed job keeps its own settings, so these of {self._origin} apply only as flags: {shown(named)}"
             )
         return selectors | chosen
 
     def _refused(self, selectors: Options, recorded: RecordedOptions) -> Options:
-        before, may_add = recorded.options | selectors, {*ADDED_TO_RESUMED, *recorded.missing} - {"--keep-last"}
+        before = recorded.options | selectors
+        may_add = {*names_where(lambda flag: flag.resume is not Resume.KEPT), *recorded.missing} - {"--keep-last"}
         if "--recut-after" in before:  # the number of workers then decides that of the shards
             may_add.discard("--workers")
         flags = {
@@ -84,24 +79,19 @@ class FileOptions:
             for flag, values in self._options.items()
             if not ({*values} <= {*before[flag]} if flag in before else flag in may_add)
         }
-        flags |= {dependent for flag in flags for dependent in DEPENDENTS.get(flag, ())}
+        flags |= {dependent.name for flag in flags for dependent in dependents(flag)}
         return {flag: values for flag, values in self._options.items() if flag in flags}
 
     def _below(self, higher: Options, switched_off: Sequence[str]) -> Options:
-        lower = KeptOptions(higher, switched_off)
+        lower = OptionLayer(higher, switched_off)
         lower.fill_in(self._options)
         self.messages += [f"{self._origin}: {message}" for message in lower.messages]
         return lower.options
 
 
-def with_selectors(params: Mapping[str, Any], selectors: Options) -> dict[str, Any]:
-    """Return click's parameters as if the `selectors` had been typed."""
-    return {**params, **{flag[2:].replace("-", "_"): "".join(values) or True for flag, values in selectors.items()}}
-
-
 def _earlier_job(options: Options, script: str, args: tuple[str, ...]) -> JobFile | None:
     """Return the newest job with a folder here that `options` may resume."""
-    if options.keys() & {"--resume", "--resume-from", "--auto-resume"}:
+    if options.keys() & ways_to_resume():
         name, same_args = "".join(options.get("--job", ())), args if "--auto-resume" in options else None
         for path in folder.newest_first(folder.home()):
             if path.name == name or (not name and "@" not in path.name and is_of(path, script, same_args)):

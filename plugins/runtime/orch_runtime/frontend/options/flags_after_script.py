@@ -9,12 +9,11 @@ import shlex
 from collections.abc import Callable
 from pathlib import Path
 
-import click
-
 from orch_core.contracts.cluster_state import Failure
-from orch_runtime.frontend.options.observer_options import hide_secrets
-from orch_runtime.frontend.options.run_flags import declared
-from orch_runtime.frontend.options.run_options import RunOptions, script_words
+from orch_runtime.frontend.options.command_line import script_words
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.secret_values import hide_secrets
 from orch_runtime.frontend.options.wrapped_commands import is_console_script
 
 REFUSED = 2  # how argparse and click exit on an unknown option
@@ -43,15 +42,14 @@ def refused(options: RunOptions, failure: Failure | None) -> list[str]:
 
 
 def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
-    ours = {name: param for param in declared() for name in param.opts if name.startswith("--")}
     moved: list[str] = []
     kept: list[str] = []
     words = list(options.asked.args)
     while words:
         name, equals, _ = words[0].partition("=")
-        option = ours.get(name.replace("_", "-"))
-        if isinstance(option, click.Option) and is_meant(option.opts[0]):
-            size = 1 if equals or option.is_flag else 2
+        flag = FLAGS.get(name.replace("_", "-"))
+        if flag is not None and name.startswith("--") and is_meant(flag.name):
+            size = 1 if equals or flag.is_switch else 2
             moved += words[:size]
             del words[:size]
         else:

@@ -7,27 +7,15 @@ import click
 from click.shell_completion import CompletionItem
 
 from orch_core.cli.help_groups import ALL, help_all_option, write_groups
-
-GROUPS = {
-    "Configuration": "--config --profile --show-config -m --no-integrations",
-    "Workers": "--min-workers --max-workers --procs-per-worker --mixed-hardware --deal",
-    "Training": "--seed --shards --per-worker-batches --recut-after --guard --guard-opt --skip-steps",
-    "Gradients": "--sync --sync-opt --transport --overlap",
-    "Checkpoints": "--checkpoint --checkpoint-every --keep-last --keep-older --keep-best --resume-from --auto-resume "
-    "--without",
-    "Failures": "--max-restarts --step-timeout --main-timeout --check-every --health-check --grace --coordinators "
-    "--consensus --consensus-opt",
-    "Monitoring": "--summary --telemetry --dashboard-plugin --dashboard-port --dashboard-host --dashboard-url "
-    "--no-dashboard --stall-after --observer --observer-opt",
-    "Other hosts": "--on-opt --per-host --spare-hosts --send-folder --host --interface --insecure --token-file "
-    "--dry-run",
-}
+from orch_runtime.frontend.options.flag_declaration import Group
+from orch_runtime.frontend.options.flag_lists import help_groups
+from orch_runtime.frontend.options.network_options import TOKEN_FILE
 
 
 class JobCommand(click.Command):
     """A command whose options are grouped by task. `--help` has the first sentence of those that are in no group."""
 
-    groups: ClassVar[Mapping[str, str]] = GROUPS
+    groups: ClassVar[Mapping[str, str]] = help_groups(TOKEN_FILE)
 
     def __init__(self, name: str, **more: Any) -> None:
         super().__init__(name, **more)
@@ -39,7 +27,7 @@ class JobCommand(click.Command):
             if isinstance(param, click.Option) and (record := param.get_help_record(ctx)):
                 sentence, stop, _ = record[1].partition(". ")
                 rows[param.opts[0]] = record if ALL in ctx.meta else (record[0], sentence + stop.strip())
-        write_groups(ctx, formatter, rows, {"Common options": "", **self.groups})
+        write_groups(ctx, formatter, rows, {Group.COMMON.value: "", **self.groups})
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete an option's name, or else a file's: the script, or one of its arguments."""

@@ -1,17 +1,12 @@
-"""The options of `orch run --on`, which starts a job's agents on other hosts through a launcher backend."""
+"""The reader of the options of `orch run --on`, which starts a job's agents on other hosts through a launcher."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-import click
-
 from orch_core import plugins
 from orch_runtime.frontend.options import run_checks as checks
-
-# The options that require --on.
-NEEDED = ("on_options", "per_host", "spare_hosts", "send_folder", "host", "insecure", "dry_run")
-NAMES = ("on", "detach", *NEEDED)
+from orch_runtime.frontend.options.flag_lists import dependents
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,66 +30,14 @@ class On:
         return f"{self.backend}:{self.target}" if self.target else self.backend
 
 
-def on_options() -> list[click.Parameter]:
-    return [
-        click.Option(
-            ["--on"],
-            metavar="ENGINE",
-            help="Use other hosts: ssh:HOST,HOST, ssh:@HOSTFILE, slurm, kubernetes or ray. This command starts the "
-            "workers there, and replaces lost ones. Needs --workers.",
-        ),
-        click.Option(
-            ["--on-opt", "on_options"],
-            metavar="K=V",
-            help="An option of that launcher, such as partition=gpu. Can be given several times.",
-            multiple=True,
-            callback=checks.checked_by(checks.sync_options),
-        ),
-        click.Option(
-            ["--per-host"],
-            metavar="N",
-            type=int,
-            help="With --on: workers on each host. Default: ssh shares them out; the others: as many as the GPUs "
-            "that a host has by --on-opt can hold, or one.",
-            callback=checks.checked_by(checks.from_1),
-        ),
-        click.Option(
-            ["--spare-hosts"],
-            metavar="N",
-            type=int,
-            help="With --on: keep N more hosts ready, so that a lost one is replaced without waiting in a queue.  [0]",
-            callback=checks.checked_by(checks.from_0),
-        ),
-        click.Option(
-            ["--send-folder"],
-            is_flag=True,
-            help="With --on: send the script's folder to the hosts, without what .gitignore lists; at most 100 MB.",
-        ),
-        click.Option(
-            ["--detach"],
-            is_flag=True,
-            help="Return once training has begun. The job continues, and orch attach shows it again.",
-        ),
-        click.Option(
-            ["--host"],
-            metavar="ADDRESS",
-            help="With --on: address at which the other hosts reach this one. Default: the one that it has on the way "
-            "there, or its name.",
-        ),
-        click.Option(["--insecure"], is_flag=True, help="With --on: do not encrypt gradients and weights."),
-        click.Option(["--dry-run"], is_flag=True, help="With --on: only print what would be started."),
-    ]
-
-
 def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | None:
     """Build an `On` from click's parsed parameters, or return None if `--on` was not given."""
     if "on" not in given:
         return None  # `orch coordinator` has no --on, but has its own --insecure
     if not given["on"]:
-        unused = next((name for name in NEEDED if given.get(name)), None)
-        if unused is not None:
-            option = "--on-opt" if unused == "on_options" else f"--{unused.replace('_', '-')}"
-            checks.refuse(f"{option} has no effect without --on ENGINE: add that, or leave it out")
+        for flag in dependents("--on"):
+            if given.get(flag.key) and not is_default(flag.key) and not flag.works_alone:
+                checks.refuse(f"{flag.name} has no effect without --on ENGINE: add that, or leave it out")
         return None
     backend, _, target = given["on"].partition(":")
     plugins.installed().find("launch", backend)

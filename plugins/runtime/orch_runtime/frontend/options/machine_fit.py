@@ -2,42 +2,50 @@
 
 import re
 import subprocess
+from typing import assert_never
 
 from orch_core import cgroups, plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import StartOptions
 from orch_core.network import links
 from orch_runtime.frontend.options import run_checks
+from orch_runtime.frontend.options.flag_declaration import Flag, Requirement
 from orch_runtime.local import network_interfaces, resource_limits
 
 PROGRAM = re.compile(r"[\w./-]+(?=\s|$)")  # the first word of a shell command, if it needs no expansion
 
 
-def misfit(flag: str, value: str, *, is_local: bool, processes: int, start: StartOptions | None) -> str:
+def misfit(flag: Flag, value: str, *, is_local: bool, processes: int, start: StartOptions | None) -> str:
     """Return why an option does not fit this machine, or "" if it fits.
 
     Args:
-        flag: The option's name.
+        flag: The option's declaration.
         value: The option's value, if it has one. For `--dashboard`, the name of the plugin.
         is_local: Whether the workers run on this machine.
         processes: The processes of each worker.
         start: The record of the earlier run's machine, if there is one.
     """
     try:
-        match flag:
-            case "--sync" | "--consensus" | "--telemetry" | "--guard" if value not in ("", "off"):
-                plugins.installed().find(flag.removeprefix("--"), value)
-            case "--dashboard":
-                plugins.installed().find("dashboard", value)
-            case "--dashboard-host" | "--host":
+        match flag.requires:
+            case Requirement.PLUGIN:
+                if flag.is_switch or value not in ("", "off"):
+                    plugins.installed().find(flag.name.removeprefix("--"), value)
+            case Requirement.ADDRESS:
                 links.listen(value).close()
-            case "--interface" if is_local:
-                network_interfaces.choose(value, "this machine")
-            case "--health-check" if is_local:
-                return _missing_program(value)
-            case "--workers" | "--min-workers" if is_local:
-                resource_limits.prepare_host(int(value), int(value), 1, processes)
-                return _too_few_devices(int(value) * processes, start)
+            case Requirement.INTERFACE:
+                if is_local:
+                    network_interfaces.choose(value, "this machine")
+            case Requirement.PROGRAM:
+                if is_local:
+                    return _missing_program(value)
+            case Requirement.DEVICES:
+                if is_local:
+                    resource_limits.prepare_host(int(value), int(value), 1, processes)
+                    return _too_few_devices(int(value) * processes, start)
+            case None:
+                pass
+            case _:
+                assert_never(flag.requires)
     except ConfigurationError as error:
         return str(error)
     except OSError as error:

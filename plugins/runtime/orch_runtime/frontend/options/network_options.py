@@ -11,8 +11,14 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.certificate_authority import ADVICE, check_random, is_random
 from orch_core.network.hosts import leaves_host
+from orch_runtime.frontend.options.flag_declaration import Flag, Group, Resume, Secrecy
 
 TOKEN = "ORCH_TOKEN"
+TOKEN_FILE = Flag(
+    "--token-file", "FILE", Group.HOSTS, Secrecy.PRIVATE, Resume.NOT_KEPT,
+    f"The job's token, the same on every host. Default: {TOKEN} in the environment.",
+    type=click.Path(path_type=Path, dir_okay=False), listed_after="--insecure",
+)  # fmt: skip
 
 
 def option(*names: str, **more: Any) -> click.Option:
@@ -21,12 +27,7 @@ def option(*names: str, **more: Any) -> click.Option:
 
 def token_options() -> list[click.Parameter]:
     return [
-        option(
-            "--token-file",
-            metavar="FILE",
-            type=click.Path(path_type=Path, dir_okay=False),
-            help=f"The job's token, the same on every host. Default: {TOKEN} in the environment.",
-        ),
+        TOKEN_FILE.make_option(),
         option(
             "--insecure",
             is_flag=True,

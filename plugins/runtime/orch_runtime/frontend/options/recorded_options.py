@@ -1,16 +1,13 @@
-"""The options and arguments of an earlier run, read from its job folder or else from its checkpoint.
+"""The options of an earlier run, read from its job folder or else from its checkpoint.
 
 The folder is private, and has the whole command line. A checkpoint may be shared, so it neither stores nor supplies
 options that can hold a secret, run a command or open a port to other hosts.
 """
 
 import json
-import re
-import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,42 +19,19 @@ from orch_core.contracts.job import JobFile, JobStatus, StartOptions
 from orch_runtime.agent import folder, scaled_workers
 from orch_runtime.agent.previous_runs import SUMMARY, run_folders
 from orch_runtime.checkpoints import manifests
-from orch_runtime.frontend.options import option_words, run_checks
-from orch_runtime.frontend.options.observer_options import hide_secrets
-from orch_runtime.frontend.options.option_words import SECRET, Options, without
-from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS
-from orch_runtime.frontend.resume.find_checkpoints import Resumed, last_arguments
+from orch_runtime.frontend.options import option_table, run_checks
+from orch_runtime.frontend.options.flag_declaration import DEFAULTS, Secrecy
+from orch_runtime.frontend.options.option_table import Options, only_kept, without
+from orch_runtime.frontend.options.run_flags import COORDINATORS, FLAGS
+from orch_runtime.frontend.options.secret_values import SECRET
+from orch_runtime.frontend.resume.find_checkpoints import Resumed
 from orch_runtime.protocol.checkpoint.names import run_id
 
-NEVER_KEPT = (
-    "--resume", "--resume-from", "--auto-resume", "--job", "--summary", "--detach", "--dry-run", "--without",
-    "--no-dashboard", "-m", "--config", "--profile", "--show-config",
+#: The options that the `JobSpec` of a release without stored command lines has in their own fields.
+OF_OLD_SPECS = (
+    "--min-workers", "--sync", "--consensus", "--telemetry", "--max-restarts", "--check-every", "--step-timeout",
+    "--deal", "--keep-last",
 )  # fmt: skip
-PRIVATE = (
-    "--health-check",
-    "--dashboard-host",
-    "--dashboard-url",
-    "--on",
-    "--on-opt",
-    "--consensus-opt",
-    "--host",
-    "--insecure",
-    "--notify",
-    "--observer",
-    "--observer-opt",
-)
-_FLAG = re.compile(r"--?[A-Za-z]")
-OF_OLD_SPECS = {
-    "--min-workers": "min_workers",
-    "--sync": "sync",
-    "--consensus": "consensus",
-    "--telemetry": "telemetry",
-    "--max-restarts": "max_restarts",
-    "--check-every": "check_every",
-    "--step-timeout": "step_timeout_s",
-    "--deal": "deal",
-    "--keep-last": "keep_last",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,10 +43,14 @@ class RecordedOptions:
     missing: tuple[str, ...] = ()  # the run had these options too, but only its folder can supply them
 
 
-def for_checkpoints(words: tuple[str, ...]) -> StartOptions:
-    """Return what the checkpoints of a run that starts on this host record of its options `words`."""
-    options = without(option_words.parse(words), (*NEVER_KEPT, "--checkpoint"))
-    private = tuple(flag for flag, values in options.items() if flag in PRIVATE or any(map(SECRET.search, values)))
+def for_checkpoints(merged: Options) -> StartOptions:
+    """Return what the checkpoints of a run that starts on this host record of its `merged` options."""
+    options = without(only_kept(merged), ["--checkpoint"])
+    private = tuple(
+        name
+        for name, values in options.items()
+        if FLAGS[name].secrecy is not Secrecy.PUBLIC or any(map(SECRET.search, values))
+    )
     return StartOptions(without(options, private), private, run_checks.gpus(), int(cgroups.cpus()))
 
 
@@ -95,44 +73,6 @@ def run_of(resumed: Resumed, root: Path) -> tuple[Path, JobFile] | None:
     return None
 
 
-def other_arguments(resumed: Resumed, args: tuple[str, ...]) -> str:
-    """Return a sentence about how `args` differ from the arguments of the resumed job, or "" if they do not."""
-    if (found := run_of(resumed, folder.home())) is not None:
-        return describe_arguments(last_arguments(folder.home() / resumed.job, found[1]), args)
-    if resumed.args in ("", manifests.digest(args)):
-        return ""
-    return f"the script's arguments differ from the checkpoint's, which only the job's folder has; now: {_shown(args)}"
-
-
-def describe_arguments(before: Sequence[str], now: Sequence[str]) -> str:
-    """Return a sentence that names the missing and the new arguments, or "" if there is no difference."""
-    if [*before] == [*now]:
-        return ""
-    old, new = _grouped(before), _grouped(now)
-    changes = {"missing": [one for one in old if one not in new], "new": [one for one in new if one not in old]}
-    changes = changes if any(changes.values()) else {"before": old, "now": new}
-    named = "; ".join(f"{label}: {_shown([*chain(*groups)])}" for label, groups in changes.items() if groups)
-    return f"the job resumes with other arguments of the script ({named})"
-
-
-def _grouped(args: Sequence[str]) -> list[list[str]]:
-    """Split arguments into flags with their values."""
-    groups: list[list[str]] = []
-    for word in args:
-        if groups and _FLAG.match(groups[-1][0]) and not _FLAG.match(word):
-            groups[-1].append(word)
-        else:
-            groups.append([word])
-    return groups
-
-
-def _shown(args: Sequence[str]) -> str:
-    """Return arguments for the job's history, without values that look like secrets."""
-    groups = _grouped(hide_secrets(args))  # orch's own options become the script's if they are typed after its name
-    hidden = ([re.split("[=:]", one[0])[0], "..."] if SECRET.search("=".join(one)) else one for one in groups)
-    return shlex.join(chain(*hidden)) or "none"
-
-
 def of_checkpoint(resumed: Resumed) -> RecordedOptions | None:
     """Return the options of the run that :func:`run_of` finds, or else the store's, or None if they are unknown."""
     if (found := run_of(resumed, folder.home())) is not None:
@@ -149,7 +89,7 @@ def of_folder(path: Path, job: JobFile) -> RecordedOptions | None:
     """Return the options of the run `job` with the folder `path`, or None if `orch run` has not started it."""
     if job.again and job.again[0] != "run":
         return None
-    options = without(option_words.parse(job.again[1:]), NEVER_KEPT) if job.again else _of_old_spec(path, job)
+    options = only_kept(option_table.parse(job.again[1:])) if job.again else _of_old_spec(path, job)
     options.pop("--checkpoint", None)
     if job.spec.shares_place:
         options["--checkpoint"] = (job.spec.checkpoint,)  # as typed, it may be relative to another folder
@@ -158,11 +98,12 @@ def of_folder(path: Path, job: JobFile) -> RecordedOptions | None:
     return RecordedOptions(options, job.spec.start_options)
 
 
-def _is_portable(flag: str, values: tuple[str, ...]) -> bool:
-    if flag == "--keep-last" and values in [(str(count),) for count in range(DEFAULTS.keep_last)]:
+def _is_portable(name: str, values: tuple[str, ...]) -> bool:
+    if name == "--keep-last" and values in [(str(count),) for count in range(DEFAULTS.keep_last)]:
         return False  # it would soon delete the resumed checkpoint, which may be a backup or another user's
-    option = option_words.by_flag().get(flag)
-    return option is not None and option.is_flag != bool(values) and flag not in (*PRIVATE, *NEVER_KEPT, "--checkpoint")
+    if name == "--checkpoint" or (flag := FLAGS.get(name)) is None:
+        return False
+    return flag.is_kept and flag.secrecy is Secrecy.PUBLIC and flag.is_switch != bool(values)
 
 
 def _runs(path: Path) -> Iterator[tuple[Path, JobFile]]:
@@ -188,9 +129,9 @@ def _of_old_spec(path: Path, job: JobFile) -> Options:
         "--coordinators": len(job.coordinators) if len(job.coordinators) != COORDINATORS else None,
         "--checkpoint-every": spec.checkpoint_every_steps or every_s,
     }
-    for flag, field in OF_OLD_SPECS.items():
-        if getattr(spec, field) != getattr(DEFAULTS, field):
-            values[flag] = getattr(spec, field)
+    for name in OF_OLD_SPECS:
+        if (value := getattr(spec, FLAGS[name].key)) != getattr(DEFAULTS, FLAGS[name].key):
+            values[name] = value
     options: Options = {flag: (str(value),) for flag, value in values.items() if value is not None}
     if spec.sync_options:
         options["--sync-opt"] = tuple(f"{key}={value}" for key, value in spec.sync_options.items())

@@ -1,7 +1,7 @@
 """Validators for the option values of `orch run`.
 
 Each error is one sentence that quotes the value, with exit code 2. A check of a single value belongs in its option's
-callback (`checked_by`), where the reader of the configuration file still knows the line.
+declaration (`Flag.check`), where the reader of the configuration file still knows the line.
 """
 
 import difflib
@@ -22,6 +22,7 @@ import click
 from orch_core import cgroups
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.device_messages import too_few_devices
+from orch_core.contracts.guard import parse_steps
 from orch_core.contracts.job import WORKERS_LIMIT, JobSpec, read_interval
 from orch_runtime.local import proc
 from orch_runtime.protocol.keep_best import Metric
@@ -280,6 +281,35 @@ def seconds(option: str, value: float) -> float:
     if not 0 < value < float("inf"):
         refuse(f"{option} must be more than 0 seconds, not {value:g}")
     return value
+
+
+def seconds_or_0(option: str, value: float) -> float:
+    return value and seconds(option, value)
+
+
+def seconds_or_off(option: str, text: str) -> float:
+    """Return a number of seconds, or 0 for "off"."""
+    if text == "off":
+        return 0.0
+    try:
+        return seconds(option, float(text))
+    except ValueError:
+        refuse(f"{option} must be a number of seconds or off, not {text!r}")
+
+
+def name_or_off(option: str, name: str) -> str:
+    """Return a plugin's name, or "" for "off"."""
+    return "" if name == "off" else name
+
+
+def skip_steps(option: str, values: tuple[str, ...]) -> str:
+    """Return the values of ``--skip-steps`` as one."""
+    text = ",".join(values)
+    try:
+        parse_steps(text)
+    except ValueError as error:
+        refuse(f"{option} is {text!r}: {error}")
+    return text
 
 
 def refuse(sentence: str) -> NoReturn:

@@ -3,10 +3,9 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-import click
-
-from orch_runtime.frontend.options.config_file import ONLY_TYPED
-from orch_runtime.frontend.options.option_words import KEYED, Options, by_flag, shown
+from orch_runtime.frontend.options.flag_declaration import Flag
+from orch_runtime.frontend.options.option_table import Options, shown
+from orch_runtime.frontend.options.run_flags import FLAGS
 
 ENVIRONMENT, RESUMED = "environment", "resumed job"
 VALUE_WIDTH = 24
@@ -14,38 +13,38 @@ VALUE_WIDTH = 24
 
 @dataclass(frozen=True, slots=True)
 class SettingOrigins:
-    """The options that apply to a job, and those that each source has offered, the strongest source first."""
+    """The merged options of a job, and those that each source has offered, the strongest source first."""
 
     options: Options
     sources: Mapping[str, Options]
 
     def table(self, derived: Mapping[str, tuple[object, str]]) -> str:
         """Return a line for each value, the defaults last. `derived` has computed defaults, with their origins."""
-        rows = [row for flag in self.options for row in self._rows(flag)]
-        for flag, option in by_flag().items():
-            if flag not in self.options and option.expose_value and not option.hidden:
-                value, origin = derived.get(flag, (_default(option), "default"))
-                rows.append((flag, str(value), origin))
-        width = max(map(len, by_flag()))
+        options = self.sources[ENVIRONMENT] | self.options
+        rows = [row for name, values in options.items() for row in self._rows(FLAGS[name], values)]
+        for name, flag in FLAGS.items():
+            if name not in options and not flag.hidden:
+                value, origin = derived.get(name, (_default(flag), "default"))
+                rows.append((name, str(value), origin))
+        width = max(map(len, FLAGS))
         return "\n".join(
-            f"{flag[2:]:{width}}{value:{VALUE_WIDTH}}  {origin}"
-            for flag, value, origin in rows
-            if flag not in ONLY_TYPED
+            f"{name[2:]:{width}}{value:{VALUE_WIDTH}}  {origin}"
+            for name, value, origin in rows
+            if not FLAGS[name].command_line_only
         )
 
-    def _rows(self, flag: str) -> Iterator[tuple[str, str, str]]:
-        latest = {
-            (one.partition("=")[0].replace("_", "-") if flag in KEYED else one): one for one in self.options[flag]
-        }
+    def _rows(self, flag: Flag, texts: tuple[str, ...]) -> Iterator[tuple[str, str, str]]:
+        latest = {(one.partition("=")[0].replace("_", "-") if flag.is_keyed else one): one for one in texts}
         each: list[tuple[str, ...]] = [(one,) for one in latest.values()]
+        offered = {origin: {*source[flag.name]} for origin, source in self.sources.items() if flag.name in source}
         for values in each or [()]:
-            names = (name for name, source in self.sources.items() if flag in source and {*values} <= {*source[flag]})
-            if (origin := next(names, RESUMED)) == ENVIRONMENT:
-                origin += f" ({by_flag()[flag].envvar})"
-            yield flag, shown({flag: values}).partition(" ")[2] or "true", origin
+            origin = next((origin for origin in offered if {*values} <= offered[origin]), RESUMED)
+            if origin == ENVIRONMENT:
+                origin += f" ({flag.variable})"
+            yield flag.name, shown({flag.name: values}).partition(" ")[2] or "true", origin
 
 
-def _default(option: click.Option) -> str:
-    if option.is_flag:
+def _default(flag: Flag) -> str:
+    if flag.is_switch:
         return "false"
-    return (str(option.default) if isinstance(option.default, str | int | float) else "") or "-"
+    return "-" if flag.default_value in (None, "", ()) else str(flag.default_value)

@@ -7,10 +7,8 @@ from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.observer import JobEnded
 from orch_core.contracts.summary import Summary
-from orch_runtime.frontend.options.option_words import SECRET
+from orch_runtime.frontend.options.secret_values import SECRET, has_sensitive_option
 from orch_runtime.frontend.output import job_outcome
-
-PRIVATE_FLAGS = ("--health-check", "--consensus-opt", "--on-opt")  # their values may hold secrets under any name
 
 logger = logging.getLogger(__name__)
 
@@ -28,5 +26,4 @@ def describe_end(path: Path, job: JobFile, summary: Summary) -> JobEnded:
         logger.exception("event=outcome-unreadable")
         return JobEnded(summary, summary.failure.message if summary.failure else "", status)
     is_usable = end.command and job.again[:1] != ("agent",) and not SECRET.search(end.command.replace(" ", "="))
-    is_private = any(flag in end.command.replace("_", "-") for flag in PRIVATE_FLAGS)
-    return JobEnded(summary, end.why, end.command if is_usable and not is_private else status)
+    return JobEnded(summary, end.why, end.command if is_usable and not has_sensitive_option(end.command) else status)

@@ -4,7 +4,7 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,14 +16,16 @@ from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
 from orch_runtime.frontend.options import recorded_options
-from orch_runtime.frontend.options.observer_options import hide_secrets
-from orch_runtime.frontend.options.run_options import RunOptions, script_words, split_own
+from orch_runtime.frontend.options.command_line import script_words, split_own
+from orch_runtime.frontend.options.flag_lists import ways_to_resume
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.secret_values import hide_secrets
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.local import code_versions
 from orch_runtime.mode_traits import traits_of
 
 RESUME = "--resume"
-REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
 
 
 def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
@@ -36,9 +38,9 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
         return as_typed()  # the script finds its own checkpoint
     spec = options.asked
     script = script_words(spec.script, spec.args, module=spec.module, wrapper=spec.wrapper)
-    own = tuple(_kept((*options.implied, *options.typed)))
+    own = tuple(_without((*options.implied, *options.typed), [*ways_to_resume(), "--job"]))
     if options.has_config:
-        own = ("--config", "off", *_kept(own, {"--config": 1, "--profile": 1}))
+        own = ("--config", "off", *_without(own, ["--config", "--profile"]))
     return (subcommand, RESUME, "--job", job, *own, *script)
 
 
@@ -108,7 +110,7 @@ def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFi
         job = replace(job, again=("run", RESUME, "--job", job_of(folder), *words_of(job)[4:]))
     if job.again[:1] == ("run",) and (workers := scaled_workers.read(run_folder or folder)) is not None:
         own = split_own(job.again[1:])
-        scaled = (*_kept(own, {"--workers": 1}), "--workers", str(workers))
+        scaled = (*_without(own, ["--workers"]), "--workers", str(workers))
         job = replace(job, again=("run", *scaled, *job.again[1 + len(own) :]))
     spec, program = job.spec, code_versions.trained(folder, job.started_at, sys.maxsize)
     if program is None or traits_of(spec.mode).script_saves:
@@ -126,14 +128,15 @@ def attaching(job: JobFile) -> str:
     return typed(job) if job.spec.cluster is None else f"orch attach --job {job.job}"  # earlier releases stored less
 
 
-def _kept(words: Sequence[str], replaced: Mapping[str, int] = REPLACED) -> Iterator[str]:
+def _without(words: Sequence[str], names: Collection[str]) -> Iterator[str]:
+    """Yield the words as they were typed, except the options `names` and their values."""
     skipped = 0
     for word in words:
         name, equals, _ = word.partition("=")
         if skipped:
             skipped -= 1
-        elif (name := name.replace("_", "-")) in replaced:
-            skipped = 0 if equals else replaced[name]
+        elif (name := name.replace("_", "-")) in names:
+            skipped = 0 if equals or FLAGS[name].is_switch else 1
         else:
             yield word
 

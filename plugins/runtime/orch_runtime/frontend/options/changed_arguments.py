@@ -1,0 +1,67 @@
+"""The message about how the script's arguments and launch settings differ from those of the job that it resumes."""
+
+import re
+import shlex
+from collections.abc import Sequence
+from itertools import chain
+
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder
+from orch_runtime.checkpoints import manifests
+from orch_runtime.frontend.options.recorded_options import run_of
+from orch_runtime.frontend.options.secret_values import HIDDEN, SECRET, hide_secrets
+from orch_runtime.frontend.options.wrapped_commands import differences
+from orch_runtime.frontend.resume.find_checkpoints import Resumed, last_arguments
+
+_FLAG = re.compile(r"--?[A-Za-z]")
+
+
+def since_checkpoint(resumed: Resumed, asked: JobSpec) -> str:
+    """Return a sentence about how `asked` differs from the run whose checkpoint it resumes, or ""."""
+    if (found := run_of(resumed, folder.home())) is not None:
+        before = last_arguments(folder.home() / resumed.job, found[1])
+        return _joined(describe_arguments(before, asked.args), differences(found[1].spec.wrapper, asked.wrapper))
+    if resumed.args in ("", manifests.digest(asked.args)):
+        return ""
+    now = _shown(asked.args)
+    return f"the script's arguments differ from the checkpoint's, which only the job's folder has; now: {now}"
+
+
+def since_submission(earlier: JobSpec, asked: JobSpec) -> str:
+    """Return a sentence about how `asked` differs from the `earlier` job of `--on` that it resumes, or ""."""
+    path = folder.home() / earlier.name
+    before = last_arguments(path, folder.read_description(path))
+    return _joined(describe_arguments(before, asked.args), differences(earlier.wrapper, asked.wrapper))
+
+
+def describe_arguments(before: Sequence[str], now: Sequence[str]) -> str:
+    """Return a sentence that names the missing and the new arguments, or "" if there is no difference."""
+    if [*before] == [*now]:
+        return ""
+    old, new = _grouped(before), _grouped(now)
+    changes = {"missing": [one for one in old if one not in new], "new": [one for one in new if one not in old]}
+    changes = changes if any(changes.values()) else {"before": old, "now": new}
+    named = "; ".join(f"{label}: {_shown([*chain(*groups)])}" for label, groups in changes.items() if groups)
+    return f"the job resumes with other arguments of the script ({named})"
+
+
+def _grouped(args: Sequence[str]) -> list[list[str]]:
+    """Split arguments into flags with their values."""
+    groups: list[list[str]] = []
+    for word in args:
+        if groups and _FLAG.match(groups[-1][0]) and not _FLAG.match(word):
+            groups[-1].append(word)
+        else:
+            groups.append([word])
+    return groups
+
+
+def _shown(args: Sequence[str]) -> str:
+    """Return arguments for the job's history, without values that look like secrets."""
+    groups = _grouped(hide_secrets(args))  # orch's own options become the script's if they are typed after its name
+    hidden = ([re.split("[=:]", one[0])[0], HIDDEN] if SECRET.search("=".join(one)) else one for one in groups)
+    return shlex.join(chain(*hidden)) or "none"
+
+
+def _joined(*sentences: str) -> str:
+    return "; ".join(filter(None, sentences))

@@ -1,0 +1,203 @@
+"""The declaration of an option of `orch run`, which holds every fact that orch needs to handle the option.
+
+The help, `orch.toml`, `--show-config`, the options of a resumed job and the hiding of secrets all follow from these
+facts. The group, the secrecy and the rule for a resume have no defaults, because no value is right for every option.
+"""
+
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from enum import Enum, auto
+from typing import Any
+
+import click
+
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_runtime.frontend.options.run_checks import Check, checked_by
+
+DEFAULTS = JobSpec(JobName(""))
+SWITCH = ""  # the metavar of an option that takes no value
+PAIRS = "K=V"  # the metavar of a repeatable option whose values from several sources are merged key by key
+
+
+class Group(Enum):
+    """A section of the help. `--help` describes the common options, and only names the others."""
+
+    COMMON = "Common options"
+    CONFIGURATION = "Configuration"
+    WORKERS = "Workers"
+    TRAINING = "Training"
+    GRADIENTS = "Gradients"
+    CHECKPOINTS = "Checkpoints"
+    FAILURES = "Failures"
+    MONITORING = "Monitoring"
+    HOSTS = "Other hosts"
+
+
+class Secrecy(Enum):
+    """The places in which an option's value may appear. The job's folder, which is private, always has the value.
+
+    Attributes:
+        PUBLIC: Anywhere, unless the value looks like a secret.
+        PRIVATE: Not in checkpoints, which may be shared. A checkpoint cannot supply the option either, so this is the
+            least for an option that runs a command or opens a port.
+        SENSITIVE: Not in checkpoints, and not in what observers send to other services. The value may hold a secret.
+        SECRET: Not in checkpoints, and not in any message or printed command.
+    """
+
+    PUBLIC = auto()
+    PRIVATE = auto()
+    SENSITIVE = auto()
+    SECRET = auto()
+
+
+class Resume(Enum):
+    """The rule for an option when a job is resumed. A flag or a variable always replaces the job's own value.
+
+    Attributes:
+        KEPT: The job keeps the option, or its default. The configuration file, which may have changed, has no effect.
+        ADDABLE: The job keeps the option. If the job did not have it, the configuration file may add it, so the option
+            must neither change the weights nor delete checkpoints.
+        NOT_KEPT: The option applies to one run only.
+        REQUEST: The option asks for the resume, and applies to one run only.
+    """
+
+    KEPT = auto()
+    ADDABLE = auto()
+    NOT_KEPT = auto()
+    REQUEST = auto()
+
+
+class Requirement(Enum):
+    """Something that an option's value needs on the machine. A job that resumes without it drops the option."""
+
+    PLUGIN = auto()  # of the kind that has the option's name
+    ADDRESS = auto()
+    INTERFACE = auto()
+    PROGRAM = auto()
+    DEVICES = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Flag:
+    """An option of `orch run`.
+
+    Attributes:
+        name: The option as it is typed, such as "--keep-last".
+        metavar: The value's placeholder in the help, or `SWITCH`, or `PAIRS`.
+        group: The section of the help.
+        secrecy: Where the value may appear.
+        resume: What a resumed job does with the option.
+        help: The description. `--help` shows the first sentence of a common option.
+        field: The `JobSpec` field that receives the value. It also supplies the default, which the help then shows.
+        parameter: The value's key among click's parameters, if that is neither `field` nor the option's name.
+        type: The click type of a value. Without one, a value has the type of the default, or is a string.
+        default: The default, if it does not come from `field`.
+        check: A function that validates the value, and returns it in the form in which it is used.
+        variable: The environment variable that sets the option.
+        repeatable: The option can be given several times. `PAIRS` implies this.
+        parent: The option that this one belongs to. When a stronger source changes the parent, this one is dropped.
+        works_alone: The option is accepted on the command line without its parent.
+        host_specific: The option belongs to the hosts of `--on`, and not only to its launcher.
+        enables_dependents: Without this option, those that belong to it are ignored in the configuration file.
+        requires: What the value needs on the machine.
+        affects_weights: The option changes what a step computes.
+        selects_job: The option takes part in finding the job to resume, so the file's value is needed first.
+        command_line_only: The configuration file cannot set the option, and `--show-config` omits it.
+        for_coordinator: `orch coordinator` has the option too. `field` implies this.
+        listed_after: The option that this one follows in the help, if that differs from the order of declaration.
+        hidden: The help omits the option.
+    """
+
+    name: str
+    metavar: str
+    group: Group
+    secrecy: Secrecy
+    resume: Resume
+    help: str
+    _: KW_ONLY
+    field: str = ""
+    parameter: str = ""
+    type: Any = None
+    default: str | float | None = None
+    check: Check | None = None
+    variable: str | None = None
+    repeatable: bool = False
+    parent: str = ""
+    works_alone: bool = False
+    host_specific: bool = False
+    enables_dependents: bool = False
+    requires: Requirement | None = None
+    affects_weights: bool = False
+    selects_job: bool = False
+    command_line_only: bool = False
+    for_coordinator: bool = False
+    listed_after: str = ""
+    hidden: bool = False
+
+    def __post_init__(self) -> None:
+        if self.affects_weights and self.resume is not Resume.KEPT:
+            raise ValueError(f"{self.name} affects the weights, so it needs Resume.KEPT")
+        if self.secrecy is Secrecy.SECRET and self.field:
+            raise ValueError(f"{self.name} is secret, so it cannot be in JobSpec, which every process receives")
+        if self.secrecy is Secrecy.SECRET and self.is_switch:
+            raise ValueError(f"{self.name} has no value that could be secret")
+
+    @property
+    def key(self) -> str:
+        """The key of the option's value among click's parameters."""
+        return self.field or self.parameter or self.name.removeprefix("--").replace("-", "_")
+
+    @property
+    def is_switch(self) -> bool:
+        return self.metavar == SWITCH
+
+    @property
+    def is_keyed(self) -> bool:
+        return self.metavar == PAIRS
+
+    @property
+    def is_repeatable(self) -> bool:
+        return self.repeatable or self.is_keyed
+
+    @property
+    def is_kept(self) -> bool:
+        return self.resume in (Resume.KEPT, Resume.ADDABLE)
+
+    @property
+    def default_value(self) -> Any:
+        """The value that applies if no source sets the option, before its `check`."""
+        if self.is_repeatable:
+            return ()
+        if self.default is not None:
+            return self.default
+        return getattr(DEFAULTS, self.field) if self.field else False if self.is_switch else None
+
+    def make_option(self) -> click.Option:
+        """Return a new click option, which the caller may change."""
+        default, text = self.default_value, self.help
+        form: dict[str, Any]
+        if self.is_switch:
+            form = {"flag_value": False, "default": True} if default else {"is_flag": True}
+        elif self.is_repeatable:
+            form = {"metavar": self.metavar, "type": self.type, "multiple": True}
+        else:
+            form = {"metavar": self.metavar, "type": self.type, "default": default}
+            if self.default is None and default not in (None, ""):
+                text += f"  [{default:g}]" if isinstance(default, float) else f"  [{default}]"
+        callback = None if self.check is None else checked_by(self.check)
+        return click.Option(
+            [self.name, self.key], help=text, envvar=self.variable, callback=callback, hidden=self.hidden, **form
+        )
+
+    def convert(self, texts: Sequence[str]) -> Any:
+        """Return the checked value for the texts that a source gives this option. Raises click.UsageError."""
+        if self.is_switch:
+            value: Any = not self.default_value
+        else:
+            option, ctx = self.make_option(), click.get_current_context(silent=True)
+            if self.is_repeatable:
+                value = tuple(option.type(text, option, ctx) for text in texts)
+            else:
+                value = option.type(texts[-1], option, ctx)
+        return value if self.check is None else self.check(self.name, value)

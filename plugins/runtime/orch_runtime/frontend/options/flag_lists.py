@@ -1,0 +1,47 @@
+"""Lists of the options of `orch run`, derived from their declarations."""
+
+from collections.abc import Callable, Iterable
+
+from orch_runtime.frontend.options.flag_declaration import Flag, Group, Resume
+from orch_runtime.frontend.options.run_flags import FLAGS
+
+
+def names_where(condition: Callable[[Flag], object]) -> list[str]:
+    """Return the names of the options that meet `condition`, in the order of their declarations."""
+    return [name for name, flag in FLAGS.items() if condition(flag)]
+
+
+def ways_to_resume() -> list[str]:
+    """Return the names of the options that ask for a resume."""
+    return names_where(lambda flag: flag.resume is Resume.REQUEST)
+
+
+def parents() -> list[Flag]:
+    """Return the options to which others belong."""
+    names = {flag.parent for flag in FLAGS.values()}
+    return [flag for name, flag in FLAGS.items() if name in names]
+
+
+def dependents(parent: str) -> list[Flag]:
+    """Return the options that belong to the option `parent`, in the order of the help."""
+    return [flag for flag in _in_help_order(FLAGS.values()) if flag.parent == parent]
+
+
+def help_groups(*more: Flag) -> dict[str, str]:
+    """Return the names under each title of the help after the common options. `more` are flags of other commands."""
+    flags = _in_help_order([*FLAGS.values(), *more])
+    return {
+        group.value: " ".join(flag.name for flag in flags if flag.group is group and not flag.hidden)
+        for group in Group
+        if group is not Group.COMMON
+    }
+
+
+def _in_help_order(flags: Iterable[Flag]) -> list[Flag]:
+    indexed = {flag.name: (index, flag) for index, flag in enumerate(flags)}
+
+    def position(name: str) -> tuple[int, ...]:
+        index, flag = indexed[name]
+        return (*position(flag.listed_after), index) if flag.listed_after else (index,)
+
+    return [indexed[name][1] for name in sorted(indexed, key=position)]

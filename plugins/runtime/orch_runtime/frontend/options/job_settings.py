@@ -1,0 +1,129 @@
+"""The construction of a job's settings from the values of its options, with the checks that involve several."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from orch_core import plugins
+from orch_core.contracts.guard import DEFAULT_GUARD
+from orch_core.contracts.job import NEWEST, JobSpec
+from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options import wrapped_commands
+from orch_runtime.frontend.options.command_line import Split
+from orch_runtime.frontend.options.flag_declaration import DEFAULTS
+from orch_runtime.frontend.options.launcher_options import read as read_on
+from orch_runtime.frontend.options.observer_options import read_observers
+from orch_runtime.frontend.options.option_values import OptionValues
+from orch_runtime.frontend.options.resumed_job import checkpoint_location, earlier_submission, is_on_other_hosts
+from orch_runtime.frontend.options.run_flags import COORDINATORS, FLAGS
+from orch_runtime.frontend.options.run_options import RunOptions
+
+if TYPE_CHECKING:
+    from orch_runtime.frontend.resume.find_checkpoints import Resumed
+
+
+def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunOptions:
+    """Build `RunOptions` from the merged values, checking the options against each other and the plugins."""
+    given = wrapped_commands.with_processes(values.by_key, split.wrapper)
+    script = split.script or ""
+    installed = plugins.installed()
+    location = checkpoint_location(given.get("checkpoint"))
+    on = read_on(given, values.is_default)
+    is_auto = given.get("auto_resume", False)
+    resumes_there = is_on_other_hosts(values)
+    earlier = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else resumed
+    if earlier is not None and values.is_default("procs_per_worker"):
+        given = {**given, "procs_per_worker": earlier.procs_per_worker}
+    if earlier is not None:
+        wrapped_commands.check_resumed(split.wrapper, given, earlier.per_worker_batches)
+    fields = {flag.field: given[flag.field] for flag in FLAGS.values() if flag.field}
+    fields |= _workers(given) | _checkpoints(values, location)
+    asked = replace(DEFAULTS, **fields, script=script, module=split.module, args=split.args, is_repeated=is_auto)
+    if split.wrapper is not None:
+        asked = replace(asked, wrapper=split.wrapper, threads=split.wrapper.threads)
+    if resumed is not None:
+        seed = resumed.seed if values.is_default("seed") else asked.seed
+        asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
+        if asked.recut_after_s is not None and not asked.fixed_shards and resumed.shards:
+            shards = asked.shards if asked.shards > resumed.too_few_shards else resumed.shards
+            asked = replace(asked, shards=shards, too_few_shards=resumed.too_few_shards)
+    keeps_batches = earlier is not None and earlier.per_worker_batches and given["per_worker_batches"]
+    asked = _with_batches(asked, given, earlier if keeps_batches else resumed)
+    checks.fits_sharding(asked)
+    checks.fits_recutting(asked)
+    if resumes_there:
+        asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
+    options = RunOptions(
+        asked,
+        split.own,
+        given.get("coordinators", COORDINATORS),
+        given["job"],
+        given.get("summary"),
+        resumed=resumed,
+        auto_resume=given.get("auto_resume", False),
+        on=on,
+        observers=read_observers(given),
+        detach=given.get("detach", False),
+    ).with_dashboard(given)
+    asked = options.asked
+    installed.convert("consensus", asked.consensus, asked.consensus_options)
+    if on is not None:
+        installed.load("launch", on.backend)
+    servers = installed.count_servers(asked.sync, asked.sync_options)
+    if asked.guard_options and not asked.guard:
+        checks.refuse("--guard-opt has no effect with --guard off: leave one of them out")
+    if asked.guard_options or asked.guard != DEFAULT_GUARD:
+        installed.make_guard(asked.guard, asked.guard_options)
+    if asked.telemetry:
+        installed.load("telemetry", asked.telemetry)
+    return replace(options, asked=replace(asked, servers=servers))
+
+
+def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `JobSpec` fields for the number of workers and the shard count."""
+    workers, low, high = checks.worker_numbers(
+        given["workers"], given["min_workers"], given["max_workers"], given.get("procs_per_worker", 1)
+    )
+    fixed = given["shards"] is not None
+    cuts = given["shards"] if fixed else ((0, workers),)
+    return {
+        "workers": workers,
+        "min_workers": low,
+        "max_workers": high,
+        "shards": cuts[0][1],
+        "cuts": cuts[1:],
+        "fixed_shards": fixed,
+    }
+
+
+def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | JobSpec | None") -> JobSpec:
+    """Apply `--per-worker-batches` to a spec. The flag fixes the shard count for all runs of a job."""
+    wanted = spec.shards if given["per_worker_batches"] else 0
+    count = wanted if resumed is None else resumed.per_worker_batches
+    if wanted and not count:
+        checks.refuse("the job began without --per-worker-batches, and its global batch cannot change: leave it out")
+    if not count:
+        return spec
+    if spec.cuts or (spec.fixed_shards and spec.shards != count):
+        checks.refuse(f"with --per-worker-batches the job keeps its {count} shards: give --shards {count}, or none")
+    return replace(spec, per_worker_batches=count, shards=count, fixed_shards=True)
+
+
+def _checkpoints(given: OptionValues, location: str) -> dict[str, Any]:
+    """Return the `JobSpec` fields for the location, interval and retention of checkpoints.
+
+    With `--keep-last`, no older checkpoints are kept by default, because the user has planned disk space for that
+    number.
+    """
+    if given["keep_best"] and given["checkpoint"] == "off":
+        checks.refuse("--keep-best has no effect with --checkpoint off: leave one of them out")
+    steps, seconds = given["checkpoint_every"]
+    older = given["keep_older"]
+    if older is None:
+        older = DEFAULTS.keep_older if given.is_default("keep_last") else 0
+    return {
+        "checkpoint": location,
+        "checkpoint_every_steps": steps,
+        "checkpoint_every_s": seconds,
+        "keep_older": older,
+    }

@@ -1,0 +1,128 @@
+"""The merge of a job's options from its four sources.
+
+The command line is the strongest, followed by the environment, the resumed job and the configuration file. Each source
+gives a table, from which the options that a stronger source replaces or contradicts are removed. What remains is
+converted by the options' declarations.
+"""
+
+import os
+from dataclasses import replace
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent.folder import home, read_description
+from orch_runtime.frontend.options import changed_arguments, config_file, job_settings, recorded_options, resumed_job
+from orch_runtime.frontend.options.command_line import Split, script_words
+from orch_runtime.frontend.options.file_options import FileOptions
+from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
+from orch_runtime.frontend.options.option_layer import OptionLayer
+from orch_runtime.frontend.options.option_table import (
+    Options,
+    as_words,
+    combined,
+    of_environment,
+    only_kept,
+    parse,
+    shown,
+    without,
+)
+from orch_runtime.frontend.options.option_values import OptionValues
+from orch_runtime.frontend.options.run_checks import refuse
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.setting_origins import ENVIRONMENT, RESUMED, SettingOrigins
+from orch_runtime.frontend.resume.find_checkpoints import Resumed
+
+
+def merge(values: OptionValues, split: Split) -> RunOptions:
+    """Return the validated options of a job. `values` are those of the command line `split` and the environment."""
+    if values["dashboard"] and values["no_dashboard"]:
+        refuse("--dashboard and --no-dashboard exclude each other: give one of them")
+    typed, environment = parse(split.own), of_environment(os.environ)
+    variables = _beside(typed, environment)
+    given = combined(variables, typed)
+    switched_off = [*values["without"], *["--dashboard"] * values["no_dashboard"]]
+    tables = config_file.load(values["config"], values["profile"])
+    file = FileOptions(tables, environment | given, switched_off)
+
+    selectors, resumed = _search(file, values, split)
+    selected, kept = values.updated(selectors), KeptOptions(selectors | given, switched_off)
+    earlier = _submission(selected, split)
+    if resumed is not None or resumed_job.is_on_other_hosts(selected):
+        _take_over(kept, selected, split, resumed or earlier)
+        kept.messages += [f"options from the environment: {shown(variables)}"] * bool(variables)
+    chosen = file.choose(selectors, kept, is_resumed=resumed is not None or kept.recorded is not None)
+
+    merged = combined(chosen, kept.options, variables, typed)
+    try:
+        options = job_settings.build(values.updated(merged), split, resumed)
+    except (click.UsageError, ConfigurationError) as error:
+        if not (sources := file.messages[: bool(chosen)] + kept.messages[: bool(kept.options)]):
+            raise
+        refuse("; ".join([str(error), *sources]))
+    changed = _other_arguments(options.asked, resumed or earlier)
+    offered = {"command line": typed, ENVIRONMENT: environment, RESUMED: kept.options}
+    offered |= {table.origin: table.options for table in reversed(tables)}
+    return replace(
+        options,
+        asked=replace(options.asked, other_arguments=changed),
+        implied=(*as_words(chosen), *as_words(kept.options), *as_words(variables)),
+        messages=(*file.messages, *kept.messages, *_other_shards(options), *filter(None, [changed])),
+        has_config=bool(tables),
+        origins=SettingOrigins(merged, offered),
+    )
+
+
+def _beside(typed: Options, environment: Options) -> Options:
+    """Return the environment's options that the job records beside the `typed` ones, which replace pairs key by key."""
+    other_keys = {name: values for name, values in OptionLayer(typed).fill_in(environment).items() if name in typed}
+    return only_kept(without(environment, typed) | other_keys)
+
+
+def _search(file: FileOptions, values: OptionValues, split: Split) -> tuple[Options, Resumed | None]:
+    """Return the file's options that select the job, and the checkpoints that they lead to on this host."""
+    for selectors in file.searches(split.script or "", split.args):
+        selected = values.updated(selectors)
+        resumed = resumed_job.find(selected, split.script or "", split.args)
+        if resumed is not None or resumed_job.is_on_other_hosts(selected):
+            break
+    return selectors, resumed
+
+
+def _submission(values: OptionValues, split: Split) -> JobSpec | None:
+    """Return the spec of the job that `--on` resumes, or None if there is none."""
+    if not resumed_job.is_on_other_hosts(values):
+        return None
+    return resumed_job.earlier_submission(values["job"], split.script or "", split.args, is_auto=values["auto_resume"])
+
+
+def _take_over(kept: KeptOptions, values: OptionValues, split: Split, earlier: Resumed | JobSpec | None) -> None:
+    """Choose the options to take over from the `earlier` job: its checkpoints, or with `--on` its spec."""
+    program = script_words(split.script or "", split.args, module=split.module, wrapper=split.wrapper)
+    if isinstance(earlier, Resumed):
+        processes = earlier.procs_per_worker if values.is_default("procs_per_worker") else values["procs_per_worker"]
+        kept.take_over(recorded_options.of_checkpoint(earlier), earlier.job, program, processes)
+    elif earlier is not None:
+        path = home() / earlier.name
+        recorded = recorded_options.of_folder(path, read_description(path))
+        kept.take_over(recorded, earlier.name, program, earlier.procs_per_worker)
+    elif values["resume"]:
+        kept.messages.append(UNKNOWN)
+
+
+def _other_arguments(asked: JobSpec, earlier: Resumed | JobSpec | None) -> str:
+    if isinstance(earlier, Resumed):
+        return changed_arguments.since_checkpoint(earlier, asked)
+    return "" if earlier is None else changed_arguments.since_submission(earlier, asked)
+
+
+def _other_shards(options: RunOptions) -> list[str]:
+    """Return a message if `--recut-after` gives a resumed job another shard count than its checkpoint has."""
+    spec, before = options.asked, options.resumed.shards if options.resumed else None
+    if spec.recut_after_s is None or spec.fixed_shards or before in (None, spec.shards):
+        return []
+    return [
+        f"with --recut-after the number of shards follows the workers, from {before} to {spec.shards}, which changes "
+        f"the weights; --shards {before} keeps it"
+    ]

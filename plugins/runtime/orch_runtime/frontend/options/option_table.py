@@ -1,0 +1,66 @@
+"""The table in which each source gives its options, so that the sources can be compared and merged.
+
+A table has the values as text, because checkpoints store them so and messages quote them. Only the values that remain
+after the merge are converted: see :mod:`orch_runtime.frontend.options.option_values`.
+"""
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.secret_values import HIDDEN, SECRET, hide_secrets
+
+Options = dict[str, tuple[str, ...]]  # "--workers": ("3",). A switch has no value, and only repeatable options several
+
+
+def parse(words: Sequence[str]) -> Options:
+    """Return the options with which `words` begin, up to the script or the first unknown word."""
+    options: Options = {}
+    remaining = iter(words)
+    for word in remaining:
+        name, equals, value = word.partition("=")
+        if name == "-m" or (flag := FLAGS.get(name.replace("_", "-"))) is None:
+            break
+        options = combined(options, {flag.name: () if flag.is_switch else (value if equals else next(remaining, ""),)})
+    return options
+
+
+def of_environment(environment: Mapping[str, str]) -> Options:
+    """Return the options that variables such as ORCH_GUARD set."""
+    return {
+        name: tuple(value.split()) if flag.is_repeatable else (value,)
+        for name, flag in FLAGS.items()
+        if flag.variable and (value := environment.get(flag.variable, "").strip())
+    }
+
+
+def combined(*tables: Options) -> Options:
+    """Return the options of all tables. A repeatable option has the values of each, and any other its last value."""
+    options: Options = {}
+    for table in tables:
+        for name, values in table.items():
+            options[name] = options.get(name, ()) + values if FLAGS[name].is_repeatable else values[-1:]
+    return options
+
+
+def without(options: Options, names: Iterable[str]) -> Options:
+    excluded = set(names)
+    return {name: values for name, values in options.items() if name not in excluded}
+
+
+def only_kept(options: Options) -> Options:
+    """Return the options that a resumed job may keep."""
+    return {name: values for name, values in options.items() if FLAGS[name].is_kept}
+
+
+def as_words(options: Options) -> tuple[str, ...]:
+    """Return options as they would be typed, for a message or for the command that resumes a job."""
+    words: list[str] = []
+    for name, values in options.items():
+        words += [word for value in values for word in (name, value)] or [name]
+    return tuple(words)
+
+
+def shown(options: Options) -> str:
+    """Format options for a message, without the values that look like secrets."""
+    return shlex.join(HIDDEN if SECRET.search(word) else word for word in hide_secrets(as_words(options)))

@@ -1,0 +1,35 @@
+"""The converted and checked values of a command's options."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import click
+
+from orch_runtime.frontend.options import run_checks
+from orch_runtime.frontend.options.option_table import Options
+from orch_runtime.frontend.options.run_flags import FLAGS
+
+
+@dataclass(frozen=True, slots=True)
+class OptionValues:
+    """The value of each option by its `Flag.key`, and the keys of the options that no source has set."""
+
+    by_key: Mapping[str, Any]
+    unset: frozenset[str]
+
+    @classmethod
+    def of(cls, ctx: click.Context) -> "OptionValues":
+        """Return the values that click has read from the command line and the environment."""
+        return cls(dict(ctx.params), frozenset(key for key in ctx.params if run_checks.is_default(ctx, key)))
+
+    def updated(self, options: Options) -> "OptionValues":
+        """Return these values with those of a table in their place. Raises click.UsageError for an invalid one."""
+        values = {FLAGS[name].key: FLAGS[name].convert(texts) for name, texts in options.items()}
+        return OptionValues({**self.by_key, **values}, self.unset.difference(values))
+
+    def is_default(self, key: str) -> bool:
+        return key in self.unset
+
+    def __getitem__(self, key: str) -> Any:
+        return self.by_key[key]

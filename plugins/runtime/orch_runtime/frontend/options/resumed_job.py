@@ -1,0 +1,80 @@
+"""The search for the job that the options of `orch run` ask to resume."""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from orch_core import plugins
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_core.extras import install_command
+from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
+from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.flag_lists import ways_to_resume
+from orch_runtime.frontend.options.option_values import OptionValues
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.shared import location_of
+
+if TYPE_CHECKING:
+    from orch_runtime.frontend.resume.find_checkpoints import Resumed
+
+
+def requests(given: OptionValues) -> list[str]:
+    """Return the names of the given options that ask for a resume."""
+    return [name for name in ways_to_resume() if given.by_key.get(FLAGS[name].key)]
+
+
+def is_on_other_hosts(given: OptionValues) -> bool:
+    """Return whether a job of `--on` is resumed, whose hosts search for its checkpoints themselves."""
+    return bool(given.by_key.get("on") and (given["resume"] or given["auto_resume"]))
+
+
+def find(given: OptionValues, script: str, args: tuple[str, ...]) -> "Resumed | None":
+    """Find the job and checkpoints that a resume option selects. Return None for a new job, and with `--on`.
+
+    The location for new checkpoints is also searched if it was given with `--checkpoint`.
+    """
+    location, job, ways = checkpoint_location(given["checkpoint"]), given["job"], requests(given)
+    if given["on"] or not ways:
+        return None
+    if len(ways) > 1:
+        checks.refuse(f"{' and '.join(ways)} exclude each other: give one of them")
+    if given["checkpoint"] == "off":
+        checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
+    if not location:
+        checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
+    from orch_runtime.frontend.resume import auto_resume, find_checkpoints, missing_marks
+
+    where = location if given["checkpoint"] else None
+    if given["auto_resume"]:
+        return auto_resume.find(home(), where, job, script, args)
+    missing_marks.write(home(), where, job, script)
+    if where is None:
+        return find_checkpoints.find(home(), job, script, given["resume_from"])
+    return find_checkpoints.find_in(where, job, script, given["resume_from"])
+
+
+def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, is_auto: bool) -> JobSpec | None:
+    """Return the spec of the job that `--on` resumes: `job`, or else the newest such job of `script`.
+
+    With `--auto-resume` (`is_auto`), other arguments mean another job.
+    """
+    from orch_runtime.frontend.resume.find_checkpoints import is_of
+
+    for path in newest_first(home()):
+        if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
+            described = read_description(path)
+            if job is not None or (described.on and is_of(path, script, args if is_auto else None)):
+                return replace(described.spec, name=JobName(path.name))
+    return None
+
+
+def checkpoint_location(given: str | None) -> str:
+    """Resolve the value of `--checkpoint` to a location, or to "" if checkpoints are disabled.
+
+    Without the option, checkpoints go to the job folder if the local checkpoint plugin is installed.
+    """
+    if given is None:
+        available = plugins.installed().available()
+        known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)
+        return CHECKPOINTS if known else ""
+    return "" if given == "off" else location_of(given)

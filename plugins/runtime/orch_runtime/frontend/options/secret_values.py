@@ -1,0 +1,43 @@
+"""The hiding of the values of secret options, which no message may quote."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from orch_runtime.frontend.options.flag_declaration import Secrecy
+from orch_runtime.frontend.options.flag_lists import names_where
+from orch_runtime.frontend.options.run_checks import refuse
+from orch_runtime.frontend.options.run_flags import FLAGS
+
+HIDDEN = "..."
+SECRET = re.compile(r"(token|secret|passw|credential|key)\w*=|://[^/]*@", re.IGNORECASE)  # in any option's value
+
+
+def hide_secrets(words: Sequence[str], *, drops: bool = False) -> list[str]:
+    """Return a command line with `HIDDEN` as the value of each secret option.
+
+    With `drops`, leave out the secret options that a resumed job keeps.
+    """
+    shown, remaining = [], iter(words)
+    for word in remaining:
+        name, equals, _ = word.partition("=")
+        flag = FLAGS.get(name.replace("_", "-"))
+        if flag is None or flag.secrecy is not Secrecy.SECRET:
+            shown.append(word)
+        elif (equals or next(remaining, None) is not None) and not (drops and flag.is_kept):
+            shown += [name, HIDDEN]
+    return shown
+
+
+def has_sensitive_option(command: str) -> bool:
+    """Return whether a printed command has an option whose value may hold a secret that `SECRET` does not match."""
+    sensitive = names_where(lambda flag: flag.secrecy is Secrecy.SENSITIVE)
+    return any(name in command.replace("_", "-") for name in sensitive)
+
+
+def refuse_placeholders(given: Mapping[str, Any]) -> None:
+    """Raise a usage error if click's parameters have `HIDDEN` for a secret, as a printed command does."""
+    names = names_where(lambda flag: flag.secrecy is Secrecy.SECRET)
+    for value in (given.get(FLAGS[name].key) for name in names):
+        if HIDDEN in (value if isinstance(value, tuple) else (value,)):
+            refuse(f"orch prints {HIDDEN} for the secret values of {' and '.join(names)}: put the value there")
