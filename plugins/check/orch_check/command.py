@@ -8,6 +8,7 @@ import click
 from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
 from orch_check.isolation import isolation_options, sandbox_in_scratch
+from orch_check.sync_strategy import may_compress
 from orch_runtime.api.cli import ProgressLine, unwrap
 
 
@@ -83,7 +84,7 @@ def command(
     options += ["--sync", sync] if sync else []
     options += ["--no-integrations"] if no_integrations else []
     target = ("-m", script, *args) if is_module else (script, *args)
-    lossy = sync not in (None, "allreduce", "paramserver") or any(o.startswith("dtype=") for o in sync_options)
+    lossy = may_compress(sync, sync_options)
     progress = _Progress(steps)
     with sandbox_in_scratch("check", isolation, network=allow_network) as (sandbox, scratch):
         setup = sandboxed_run.Setup(target, tuple(options), seed, sandbox.mode, allow_network, timeout_s)
