@@ -16,9 +16,9 @@ if TYPE_CHECKING:  # the templates import this module
 VARIABLE = "TEST_PRELOADS"  # further modules, which the script imports later
 #: The modules for each library. The first entry that a script imports decides, so that there are few templates.
 LIBRARIES = {
-    "lightning": ("lightning",),
-    "transformers": ("transformers.trainer", "transformers.models.llama.modeling_llama"),
-    "accelerate": ("accelerate",),
+    "lightning": ("lightning", "orch_adapters"),
+    "transformers": ("transformers.trainer", "transformers.models.llama.modeling_llama", "orch_adapters"),
+    "accelerate": ("accelerate", "orch_adapters"),
     "sklearn": ("sklearn.datasets", "sklearn.model_selection"),
 }
 READ_AT_IMPORT = ("HF_", "TRANSFORMERS_", "PYTHONPATH")  # how the names of such variables begin
