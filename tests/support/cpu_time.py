@@ -9,7 +9,8 @@ import json
 import os
 import platform
 import struct
-from collections import Counter
+import sys
+from collections import defaultdict
 from collections.abc import Generator
 from pathlib import Path
 
@@ -37,7 +38,7 @@ class CpuClock:
     def seconds(self) -> float:
         if not self.counts_orphans:
             return sum(os.times()[:4])
-        return struct.unpack("Q", os.read(self._counter, 8))[0] / 1e9
+        return int.from_bytes(os.read(self._counter, 8), sys.byteorder) / 1e9
 
     def close(self) -> None:
         if self.counts_orphans:
@@ -69,13 +70,13 @@ class Profile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._cpu_s: Counter[str] = Counter()
-        self._wall_s: Counter[str] = Counter()
+        self._cpu_s: dict[str, float] = {}
+        self._wall_s = defaultdict[str, float](float)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         test = report.nodeid
         self._wall_s[test] += report.duration
-        if (cpu_s := dict(report.user_properties).get(PROPERTY)) is None:
+        if not isinstance(cpu_s := dict(report.user_properties).get(PROPERTY), float):
             return
         self._cpu_s[test] = cpu_s
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -83,12 +84,12 @@ class Profile:
             print(json.dumps({"test": test, PROPERTY: cpu_s, "seconds": round(self._wall_s[test], 3)}), file=file)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        files: Counter[str] = Counter()
+        files = defaultdict[str, float](float)
         for test, cpu_s in self._cpu_s.items():
             files[test.partition("::")[0]] += cpu_s
         for kind, times in (("files", files), ("tests", self._cpu_s)):
-            terminalreporter.section(f"the most expensive {kind}, of {times.total():.0f} s of CPU time")
-            for name, cpu_s in times.most_common(SHOWN):
+            terminalreporter.section(f"the most expensive {kind}, of {sum(times.values()):.0f} s of CPU time")
+            for name, cpu_s in sorted(times.items(), key=lambda one: -one[1])[:SHOWN]:
                 terminalreporter.write_line(f"{cpu_s:7.1f} s  {name}")
 
 
@@ -113,5 +114,6 @@ def _open_task_clock() -> int:
     software, task_clock, size, close_on_exec = 1, 1, 64, 8
     inherit, exclude_kernel = 1 << 1, 1 << 5  # users may only open the latter kind; this clock ignores the flag
     attributes = struct.pack("IIQ24xQ16x", software, size, task_clock, inherit | exclude_kernel)
-    this_process, any_cpu, no_group = map(ctypes.c_long, (0, -1, -1))
-    return ctypes.CDLL(None).syscall(number, attributes, this_process, any_cpu, no_group, ctypes.c_ulong(close_on_exec))
+    this_process, any_cpu, no_group = 0, -1, -1
+    arguments = map(ctypes.c_long, (this_process, any_cpu, no_group, close_on_exec))
+    return int(ctypes.CDLL(None).syscall(number, attributes, *arguments))
