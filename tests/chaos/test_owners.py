@@ -14,8 +14,8 @@ SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 GATE = "gate"
 SHARDS = 6
 KILLS = by_intensity(4, high=30)
-CRAWL_AT = by_intensity(70, high=55)  # of 90 steps: the rest waits for the gate
-ENV = {"EPOCHS": "18", "PAUSE": "0.1", "CRAWL_AT": str(CRAWL_AT)}
+CRAWL_AT = by_intensity(70, high=60)  # of 90 or 200 steps: the rest waits for the gate
+ENV = {"EPOCHS": str(by_intensity(18, high=40)), "PAUSE": "0.1", "CRAWL_AT": str(CRAWL_AT)}
 
 pytestmark = pytest.mark.live
 

@@ -17,7 +17,7 @@ thorough = pytest.mark.thorough
 
 def drained(folder, *options, **env):
     flags = ["--recut-after", "0.2", *options]
-    env |= {"GATE": str(folder / "gate"), "PAUSE": "0.2", "CRAWL_AT": str(STEPS - 40)}
+    env |= {"GATE": str(folder / "gate"), "PAUSE": "0.2", "CRAWL_AT": str(STEPS - 55)}
     return LiveJob(folder, SCRIPT, workers=4, shards=None, options=flags, env=env)
 
 

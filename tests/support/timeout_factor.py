@@ -1,7 +1,7 @@
 """A pytest plugin that lengthens the timeouts which only detect failures, so that slow machines pass the tests.
 
 One factor applies to orch's own timeouts in the processes that tests start (:mod:`orch_core.timeouts`), to the tests'
-limits on hangs (`orch_testing.polling.hang_limit`), and to pytest's timeout. ``ORCH_TIMEOUT_FACTOR=10 make test``
+limits on hangs (`orch_testing.polling.hang_limit`), and to pytest's timeout. ``ORCH_TIMEOUT_FACTOR=5 make test``
 changes it. The processes of tests with one of `UNSCALED_MARKS` keep the timeouts that users have.
 
 This module must be imported before the runtime, whose timeouts stay unscaled in pytest's own process: unit tests and

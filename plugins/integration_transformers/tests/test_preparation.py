@@ -34,6 +34,7 @@ def test_nobody_waits_forever_for_a_main_worker_that_ends_without_training(tmp_p
 
 
 @pytest.mark.thorough
+@pytest.mark.real_timeouts
 def test_the_first_steps_of_a_large_model_are_shown_as_a_trial_and_neither_as_slow_nor_as_hung(tmp_path):
     script = SCRIPT.with_name("slow_start.py")
     with LiveJob(tmp_path, script, "14", workers=2, shards=2, options=["--coordinators", "1"]) as job:

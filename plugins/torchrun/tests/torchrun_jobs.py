@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from orch_testing.polling import hang_limit
 from tests.support.launched import JOB, ORCH, Launched
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -21,7 +20,7 @@ DDP = str(SCRIPTS / "ddp.py")
 OURS, THEIRS = [*ORCH, "torchrun"], [sys.executable, "-m", "torch.distributed.run"]
 TOKEN = "3f9c1e7a5b2d4c6e8f0a1b3c5d7e9f24"
 IN_NAMESPACES = {"ORCH_TOKEN": TOKEN, "GLOO_SOCKET_IFNAME": "eth0"}  # the machine's name resolves on none of them
-PATIENCE_S = hang_limit(400)
+PATIENCE_S = 400
 
 
 def run(program, folder, *words, **variables):
