@@ -4,6 +4,7 @@ import importlib.util
 import json
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ import pytest
 from orch_core.contracts.launch import AgentCommand
 from orch_launch_ray.plugin import orch_make_launcher
 from orch_testing.netns import Hosts, why_not
-from ray_cluster import RayCluster, runs_an_agent
+from ray_cluster import RayCluster, private_home, runs_an_agent
 from tests.support import lost_hosts
 from tests.support.launched import Launched, members
 
@@ -31,6 +32,13 @@ pytestmark = [
 
 SEES = 'import os; print("sees GPU", os.environ["CUDA_VISIBLE_DEVICES"], "with threads", os.environ["OMP_NUM_THREADS"])'
 ACTORS = "import ray; ray.init(log_to_driver=False); print('actors:', ray.util.list_named_actors(all_namespaces=True))"
+#: What Ray's head node does at its start, with the requests replaced.
+ASKS_CLOUDS = """
+import os
+from ray._common.usage import usage_lib
+usage_lib.get_cloud_from_metadata_requests = lambda: "asked"
+print(usage_lib.get_cluster_config_to_report(os.path.expanduser("~/ray_bootstrap_config.yaml")).cloud_provider)
+"""
 GROUPS = """
 import ray
 ray.init(log_to_driver=False)
@@ -53,6 +61,12 @@ print("only the store is left")
 def cluster() -> Iterator[tuple[Hosts, RayCluster]]:
     with tempfile.TemporaryDirectory(prefix="ray-") as folder, Hosts(("a", "b", "c")) as hosts:
         yield hosts, RayCluster(hosts, Path(folder))
+
+
+def test_ray_does_not_ask_for_cloud_metadata_with_the_home_of_the_tests(tmp_path: Path) -> None:
+    program = [sys.executable, "-c", ASKS_CLOUDS]
+    for home, expected in ((tmp_path, "asked"), (private_home(tmp_path), "local")):
+        assert subprocess.check_output(program, env=os.environ | {"HOME": str(home)}, text=True).strip() == expected
 
 
 @pytest.mark.proves("launch_ray")
