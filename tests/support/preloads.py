@@ -21,7 +21,7 @@ LIBRARIES = {
     "accelerate": ("accelerate", "orch_adapters"),
     "sklearn": ("sklearn.datasets", "sklearn.model_selection"),
 }
-READ_AT_IMPORT = ("HF_", "TRANSFORMERS_", "PYTHONPATH")  # how the names of such variables begin
+READ_AT_IMPORT = ("HF_", "TRANSFORMERS_", "WANDB_", "MLFLOW_", "DO_NOT_TRACK", "PYTHONPATH")  # prefixes of variables
 
 
 def modules_for(command: Sequence[str], folder: str, environment: Mapping[str, str]) -> tuple[str, ...]:

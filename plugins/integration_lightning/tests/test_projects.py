@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import warm
+from tests.support import preloads, warm
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
 pytestmark = [pytest.mark.live, needs_trackers]
@@ -27,7 +27,7 @@ def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
         kills="w0@save-1 w0@step-12",
         script=SCRIPT.with_stem("tracked_project"),
         TRACKERS="1",
-        ORCH_COLD_START="1",
+        **{preloads.VARIABLE: "wandb lightning.pytorch.cli mlflow"},  # W&B's import is fastest as the first
     )
 
 
