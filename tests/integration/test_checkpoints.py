@@ -111,13 +111,13 @@ def test_evaluations_are_no_steps_of_a_checkpoint(tmp_path: Path) -> None:
 def test_every_sample_is_read_once_when_an_epoch_goes_on_in_other_batches_and_all_workers_die(tmp_path):
     options, seen, gate = ["--coordinators", "1", "--max-restarts", "9"], tmp_path / "seen", tmp_path / "gate"
     seen.mkdir()
-    env = {"SEEN": str(seen), "GATE": str(gate), "BATCH": "12", "PAUSE": "0.03"}
+    env = {"SEEN": str(seen), "GATE": str(gate), "BATCH": "12", "CRAWL_AT": "22", "HELD_AT": "40"}
     with LiveJob(tmp_path, COUNTED, workers=2, options=options, env=env) as job:
         job.wait_step(22)
         job.orch("stop")
         left = job.finish().summary["steps"]
     assert 20 < left < 40, "within the second epoch"
-    env |= {"BATCH": "9", "PAUSE": "0.2"}
+    env |= {"BATCH": "9", "PAUSE": "0.2", "CRAWL_AT": str(left + 15), "HELD_AT": str(left + 27)}
     options += ["--resume", "--checkpoint-every", "2"]
     with LiveJob(tmp_path, COUNTED, workers=2, options=options, env=env) as job:
         job.wait_step(left + 2)

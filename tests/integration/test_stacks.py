@@ -59,10 +59,13 @@ def test_all_hosts_are_shown_and_what_cannot_be_asked_is_unknown(tmp_path):
 
 @pytest.mark.thorough
 def test_a_job_that_is_asked_all_the_time_ends_with_the_same_weights(tmp_path):
-    with LiveJob(tmp_path, SMALL, workers=2, env={"EPOCHS": "40", "PAUSE": "0.005"}) as job:
+    env = {"EPOCHS": "40", "PAUSE": "0.005", "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=2, env=env) as job:
         pids, dumps = [row["pid"] for row in members(job.wait_members(2))], 0
         while all(dump.text for dump in stack_dumps.take(pids, 30.0)):
             dumps += 1
+            if dumps > 20:
+                (tmp_path / "gate").touch()
         ended = job.finish()
     assert dumps > 20
     assert (ended.summary["weights_sha256"], ended.summary["restarts"]) == (plain_weights(SMALL, EPOCHS="40"), 0)

@@ -1,16 +1,18 @@
-"""Writes down which samples each step has read: BATCH at a time, in files of the folder SEEN. Pauses for PAUSE seconds
-in each pass until there is a file GATE."""
+"""Writes down which samples each step has read: BATCH at a time, in files of the folder SEEN.
+
+It makes fewer than HELD_AT steps while its gate is closed.
+"""
 
 import os
-import time
 from pathlib import Path
 
 import torch
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
+from orch_testing.gate import Gate
 
-run, gate = orch.init(), Path(os.environ["GATE"])
+run, gate = orch.init(), Gate.from_environment(steps=int(os.environ["HELD_AT"]))
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
 run.prepare(model, optimizer)
@@ -21,6 +23,6 @@ with Path(os.environ["SEEN"], f"{os.getpid()}.txt").open("w", buffering=1) as se
             for (numbers,) in batch:
                 model(numbers.float().unsqueeze(1)).mean().backward()
                 print(epoch, run.step, *numbers.tolist(), file=seen)
-                time.sleep(0 if gate.exists() else float(os.environ["PAUSE"]))
+                gate.wait(run.step)
             optimizer.step()
             optimizer.zero_grad()
