@@ -131,6 +131,11 @@ def test_the_pages_tests_pass(author: Author) -> None:
     assert "11 passed" in author.run("pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(author.package))
 
 
+def test_the_pages_strategy_has_less_than_15_lines() -> None:
+    [_, strategy] = blocks(PAGE)["orch_sync_largest/strategy.py"].split("class ")
+    assert len([line for line in strategy.splitlines() if line]) < 15
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(TREE)))
 def test_every_link_leads_somewhere(page: Path) -> None:
     for target, heading in re.findall(r"\]\((?!https?://)([^)#]*)#?([^)]*)\)", page.read_text()):
