@@ -1,4 +1,4 @@
-"""What users have stored opens in this version: the job folders and checkpoints of earlier releases.
+"""Tests that this version opens the job folders and checkpoints of earlier releases.
 
 In the files of 3b084459, each job's token and TLS credentials were replaced after it had ended.
 """

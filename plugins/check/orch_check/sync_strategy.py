@@ -1,4 +1,4 @@
-"""What the check needs to know about the sync strategy of its jobs."""
+"""Detection of sync strategies that compress gradients, which `orch check` considers in its report."""
 
 from collections.abc import Sequence
 
