@@ -74,4 +74,4 @@ class Summary:
     update: UpdateReport | None = None  # the last `orch update` of this run
     history: HistoryCounts | None = None  # unlike the other fields, it includes the runs that this one has resumed
     repeat_with: str = ""  # the options of `orch run` that affect the weights; "" unless training has ended
-    warnings: tuple[str, ...] = ()  # a mode's reasons to doubt that the result is that of an undisturbed run
+    warnings: tuple[str, ...] = ()  # reasons to doubt that the result is that of an undisturbed run

@@ -11,6 +11,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.leader.decisions import warnings_in
 from orch_runtime.protocol.leader.differences import healed
 from orch_runtime.protocol.result_options import result_options
 
@@ -84,7 +85,7 @@ def summarize(
         else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
-        warnings=cluster_state.warnings,
+        warnings=(*cluster_state.warnings, *warnings_in(cluster_state)),
     )
 
 

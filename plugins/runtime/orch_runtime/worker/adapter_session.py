@@ -199,6 +199,10 @@ class AdapterSession:
 
     # ---------------------------------------------------------------- reports
 
+    def warn(self, text: str) -> None:
+        """Report that a named file or value may differ from the script's own result. The summary lists `text`."""
+        self.decisions.warn(text)
+
     def report_activity(self, activity: str, *, in_trial: bool = False) -> None:
         """Report what the script is doing, until the next step begins. For `in_trial`, see `WorkerStatus`."""
         self._session.tell_doing(activity, in_trial=in_trial)

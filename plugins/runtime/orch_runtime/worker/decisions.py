@@ -7,9 +7,12 @@ the folders and tracker runs of the old one.
 
 import functools
 import json
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
+from orch_core.timeouts import scaled
+from orch_runtime.protocol.leader.decisions import WARNING
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
@@ -17,6 +20,9 @@ T = TypeVar("T")
 
 FACT = "setup"  # the entry in a manifest
 OF_PROGRAM = "@"  # begins the names that hold for one version of the code and the arguments in one run
+WARNINGS_KEPT = 30  # for the summary; further ones are only printed
+WARNING_LENGTH = 1000
+DELIVERY_S = scaled(5.0)  # the longest wait for the leader to commit a warning
 
 
 class Decisions:
@@ -74,6 +80,17 @@ class Decisions:
         if not self._is_local:
             self._bridge.wake()
 
+    def warn(self, text: str) -> None:
+        """Print a warning about the job's result once, and add it to the summaries of this run and of resumed ones."""
+        if (name := WARNING + text[:WARNING_LENGTH]) in self._known:
+            return
+        print(f"orch: {text}", file=sys.stderr, flush=True)
+        if sum(known.startswith(WARNING) for known in self._known) >= WARNINGS_KEPT:
+            name = f"{WARNING}the workers' output has further warnings"
+        self.record(name, True)
+        if not self._is_local:
+            self._bridge.await_decision(name, DELIVERY_S)
+
     def for_manifest(self) -> dict[str, Any]:
         """Return the entries with which a checkpoint passes the decisions on."""
         if "_inherited" not in vars(self):  # the script uses no framework
@@ -103,5 +120,8 @@ class Decisions:
             return self._settle(FACT, new)
         manifest, goes_back = origin
         before = manifest.get(FACT, new | {"earlier_release": True})
+        for name in before["decisions"]:
+            if name.startswith(WARNING):  # it still applies to the state that this run has started from
+                self.record(name, True)
         continues = manifest.get("args") == self._facts["args"] and not goes_back
         return self._settle(FACT, before if continues else new | {"earlier_release": before["earlier_release"]})

@@ -3,6 +3,8 @@
 from orch_core.contracts.cluster_state import ClusterState, amended
 from orch_runtime.protocol.leader.failure_detector import Observed
 
+WARNING = "warning: "  # begins the name of a decision whose remaining text is a warning about the job's result
+
 
 def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Add the workers' proposals for names that have no value yet."""
@@ -12,3 +14,8 @@ def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
         for name, value in status.proposals:
             decided.setdefault(name, value)
     return amended(cluster_state, decisions=tuple(decided.items()))
+
+
+def warnings_in(cluster_state: ClusterState) -> tuple[str, ...]:
+    """Return the workers' warnings about the job's result, oldest first."""
+    return tuple(name.removeprefix(WARNING) for name, _ in cluster_state.decisions if name.startswith(WARNING))

@@ -273,6 +273,13 @@ class ControlBridge:
             while not (is_so() or self._stepper.ended):
                 self._wait()
 
+    def await_decision(self, name: str, timeout_s: float) -> None:
+        """Wait until the leader has committed the decision `name`, also after training, but at most `timeout_s`."""
+        deadline = time.monotonic() + timeout_s
+        with self._changed:
+            while name not in self.decided and (left_s := deadline - time.monotonic()) > 0:
+                self._wait(left_s)
+
     def add_decisions(self, values: Mapping[str, str], *, are_final: bool) -> None:
         """Record the leader's decisions, or propose values for names that have none."""
         with self._changed:
