@@ -105,13 +105,6 @@ class CustomLoops:
         self.other_loops.begin(first)
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
-        elif lines := training_loop_detection.main_only_lines(loop):
-            say(
-                run,
-                f"this main worker takes over at step {run.step}, and may lack what the script keeps only on the main "
-                f"process (line {', '.join(map(str, lines))}), such as a list or a moving average: compute those "
-                f"on every process, and only write files on the main one",
-            )
 
     def _begin_implicit_epoch(self, frame: FrameType, reader: Reader) -> bool:
         """Start the job's next epoch for a script that has no `for` loop over epochs. Return False if none is left."""

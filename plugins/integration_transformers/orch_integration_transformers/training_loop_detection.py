@@ -98,11 +98,6 @@ def is_for_main(frame: FrameType | None) -> bool:
     return any(one.f_lineno in lines for one in callers for lines in _main_only(one.f_code.co_filename))
 
 
-def main_only_lines(loop: Loop) -> list[int]:
-    """Return the lines at which the loop, or a function that it calls, tests the process's rank."""
-    return sorted({node.lineno for node in _reachable(loop) if _is_guard(node)})
-
-
 def _is_guard(node: ast.AST) -> TypeGuard[ast.If]:
     return isinstance(node, ast.If) and MAIN_TEST.search(ast.unparse(node.test)) is not None
 
