@@ -139,6 +139,9 @@ simulate-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, a
 	$(PY) plugins/consensus_raft/tests/simulation.py --seeds $(SEEDS) $(ARGS)
 	$(PY) plugins/consensus_raft/tests/changing_groups.py --seeds $(SEEDS) $(ARGS)
 
+differential: $(COMPILED) ## Compare 200 composed scripts with and without orch (ARGS="3 10-19" for some seeds)
+	OMP_NUM_THREADS=1 $(PY) -m tests.differential $(ARGS)
+
 campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
 	$(PY) -m tests.campaign $(ARGS)
 

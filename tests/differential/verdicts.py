@@ -1,0 +1,90 @@
+"""The decision whether a case holds: every difference must be named in the summary, or the script must be refused."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PurePath
+
+from tests.differential import contents, scripts
+from tests.differential.cases import Case
+from tests.differential.comparison import compare
+from tests.differential.runs import KILLED, PLAIN, RESUMED, UNDISTURBED, Run, Runner
+
+EQUAL, NAMED, REFUSED, FAILED = OUTCOMES = ("equal", "named", "refused", "failed")
+REFUSAL_CODE = 2  # a crash has the code 1
+
+
+@dataclass(slots=True)
+class Verdict:
+    """The findings about one case. Each entry begins with the mode of its run.
+
+    Attributes:
+        failures: Differences that no warning names, and runs that have failed or have missed their fault.
+        named: Differences that a warning names.
+        needless_warnings: The warnings of runs without any difference.
+        refusal: The end of the output, if orch has refused the script before any update.
+    """
+
+    failures: list[str] = field(default_factory=list)
+    named: list[str] = field(default_factory=list)
+    needless_warnings: list[str] = field(default_factory=list)
+    refusal: str = ""
+
+    @property
+    def outcome(self) -> str:
+        return FAILED if self.failures else REFUSED if self.refusal else NAMED if self.named else EQUAL
+
+
+def examine(case: Case, folder: Path, modes: Sequence[str] = (UNDISTURBED, KILLED, RESUMED)) -> Verdict:
+    """Run a case without orch and in each of `modes`, in folders below `folder`, and judge the runs."""
+    files, runs = scripts.project(case), list[Run]()
+    for mode in (PLAIN, *modes):
+        runs.append(run := Runner(case, mode, folder.resolve() / mode).run(files))
+        if mode in (PLAIN, UNDISTURBED) and (run.code or run.problem):
+            break
+    return judge(case, *runs)
+
+
+def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
+    """Compare each of orch's runs with the plain one, and the disturbed ones bit by bit with the undisturbed one."""
+    if plain.code or plain.problem or not plain.updates:
+        return Verdict([f"{PLAIN}: the script itself does not train: {_last_words(plain)}"])
+    verdict, undisturbed = Verdict(), None
+    for run in jobs:
+        if run.mode == UNDISTURBED and run.code == REFUSAL_CODE and not run.has_updated:
+            verdict.refusal = f"{run.mode}: {_last_words(run)}"
+        elif run.problem or run.code:
+            verdict.failures.append(f"{run.mode}: {run.problem or f'exit code {run.code}: {_last_words(run)}'}")
+        else:
+            details = {one.subject: one.detail for one in compare(case, plain, run)}
+            for one in compare(case, undisturbed, run, exact=True) if undisturbed else ():
+                details.setdefault(one.subject, f"against the undisturbed job, {one.detail}")
+            for subject, detail in details.items():
+                findings = verdict.named if is_named(subject, case, run) else verdict.failures
+                findings.append(f"{run.mode}: {subject}: {detail}")
+            if not details:
+                verdict.needless_warnings += [f"{run.mode}: {warning}" for warning in run.warnings]
+            if run.mode == UNDISTURBED:
+                undisturbed = run
+    return verdict
+
+
+def is_named(subject: str, case: Case, run: Run) -> bool:
+    """Return whether a warning names a file, a folder that contains it, or a source that its idiom has declared.
+
+    No idiom gives orch a reason to train other samples or weights, so no warning excuses those.
+    """
+    text = contents.normal_name("\n".join(run.warnings))
+    paths = {word.rstrip(".") for word in re.findall(r"[\w./=-]+", text)}
+    names = {subject, f"{run.project}/{subject}"}
+    for folder in PurePath(subject).parents[:-1]:
+        names |= {f"{folder}/", f"{run.project}/{folder}", f"{run.project}/{folder}/"}
+        if len(folder.parts) > 1 or re.search(rf"(folder |['\"`]){re.escape(str(folder))}(?![\w/-])", text):
+            names.add(str(folder))  # otherwise "out" may be the English word
+    words = {word for path in paths if "/" not in path for word in re.findall(r"\w+", path)}
+    sources = {source for idiom in case.idioms for source in idiom.sources.get(subject, ())}
+    return bool(names & paths or sources & words)
+
+
+def _last_words(run: Run) -> str:
+    return str((run.summary.get("failure") or {}).get("message") or run.output[-600:]).strip()
