@@ -76,11 +76,11 @@ def test_what_its_user_works_on_is_not_taken(leading_imports, tmp_path, monkeypa
 def test_an_import_that_fails_is_left_to_the_script(tmp_path, capsys):
     script = tmp_path / "train.py"
     script.write_text("import math\nfrom math import surely_absent_qz\nimport json")
-    fork_server.run_leading_imports(str(script), str(tmp_path))
+    fork_server.run_leading_imports(str(script), str(tmp_path), None, print)
     assert "surely_absent_qz" in capsys.readouterr().err
-    fork_server.run_leading_imports(str(tmp_path / "absent.py"), str(tmp_path))
+    fork_server.run_leading_imports(str(tmp_path / "absent.py"), str(tmp_path), None, print)
     script.write_text("x = = 1")
-    fork_server.run_leading_imports(str(script), str(tmp_path))
+    fork_server.run_leading_imports(str(script), str(tmp_path), None, print)
 
 
 def test_pyarrow_starts_no_thread_that_would_forbid_to_fork():

@@ -52,7 +52,7 @@ from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.stack_sender import StackSender
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
-from orch_runtime.local import code_archive, network_interfaces
+from orch_runtime.local import network_interfaces, setup_files
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.shutdown import Shutdown
@@ -387,12 +387,12 @@ class Agent:
     def _follow_code(self, cluster_state: ClusterState) -> None:
         """Make new workers run the version that the cluster state names, once this host has it."""
         self._code.follow(cluster_state)
-        variables, before = self._code.variables, self._worker_variables.get(code_archive.VARIABLE)
+        variables, before = self._code.variables, self._worker_variables.get(setup_files.VARIABLE)
         if not self._code.is_ready:
             return
         self._worker_variables.update(variables)
-        if self._fork_server is not None and variables.get(code_archive.VARIABLE) != before:
-            # It has run the leading imports of another script.
+        if self._fork_server is not None and variables.get(setup_files.VARIABLE) != before:
+            # Every update changes that variable. The server has run its imports for another script or other arguments.
             self._fork_server.restart(fork_server_environment(self._worker_variables, self._job.spec))
 
     def _judge_coordinators(self, now: float) -> None:

@@ -4,7 +4,7 @@ Importing torch takes seconds, so a forked worker starts much sooner than a new 
 `orch_runtime.agent.spawn.fork_client` keeps one fork server per host, and `benchmarks/join.py` measures the gain.
 ORCH_COLD_START=1 disables it.
 
-The command is ``python -P -m orch_runtime.worker.fork_server_start [--bare] AGENT CONTROL SCRIPT [ARGS...]``, where
+The command is ``python -P -m orch_runtime.worker.fork_server_start [--imports N] AGENT CONTROL SCRIPT [ARGS...]``.
 AGENT is the agent's pid and CONTROL is the descriptor of a socket inherited from the agent. The server sends ``ready``
 on that socket once. After that, each message from the agent requests one worker and carries four descriptors: a file
 with the request, the worker's output, its working directory, and a *handshake* socket that is used for this start only:
@@ -19,7 +19,8 @@ processes running as the same worker.
 A fork must be nearly indistinguishable from a new interpreter, so nothing here may start a thread, open a device or
 keep a descriptor. Besides orch and torch, the server runs the script's *leading* imports: up to the first line that is
 not an import, and only those of the standard library and installed packages. The script would run them anyway before
-anything else. If they start a thread or open a device, the server restarts without them (``--bare``).
+anything else. They see the script's `sys.argv`. If they start a thread or open a device, the server restarts without
+them. If one fails the check of `import_effects`, the server restarts with only the N statements before it.
 
 **The agent is the parent.** A worker is cloned with CLONE_PARENT: it is the agent's child from its first instruction,
 so the agent reaps it, and it survives the death of the fork server. ``os.fork`` cannot do that. The alternative, a
@@ -39,7 +40,9 @@ import site
 import socket
 import sys
 import sysconfig
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -54,28 +57,47 @@ from orch_core.network.tls import prepare
 from orch_runtime.local import script_location
 from orch_runtime.worker import script_loader
 from orch_runtime.worker.forking import WorkerRequest, serve, unfit
+from orch_runtime.worker.internals import import_effects
 
-BARE = "--bare"
+LIMIT = "--imports"
 
 
 def main(argv: Sequence[str]) -> WorkerRequest:
     """Run the fork server. Returns only in a forked worker, with that worker's request."""
-    bare = argv[0] == BARE
-    agent, number, *target = argv[bare:]
+    limit, argv = (int(argv[1]), argv[2:]) if argv[0] == LIMIT else (None, argv)
+    agent, number, *target = argv
     control = socket.socket(fileno=int(number))
     control.set_inheritable(False)
+    environment, directory = dict(os.environ), os.readlink("/proc/self/cwd")
+
+    def restart(imports: int, why: str) -> None:
+        control.send(f"without: {why}".encode())
+        control.set_inheritable(True)
+        with contextlib.suppress(OSError):
+            os.chdir(directory)
+        command = [sys.executable, "-P", "-m", f"{__name__}_start", LIMIT, str(imports), *argv]
+        os.execve(sys.executable, command, environment)
+
     with contextlib.suppress(OrchError):  # each worker will report it
         script_loader.pin(target)
     found = _script_of(target)
+    _show_arguments(target, found[0] if found else "")
     with _finding_modules_beside(found):
         load()
-        if found is not None and not bare:
-            run_leading_imports(*found)
-    if not bare and (why := unfit()):
-        control.send(f"without: {why}".encode())
-        control.set_inheritable(True)
-        os.execv(sys.executable, [sys.executable, "-P", "-m", f"{__name__}_start", BARE, *argv])
+        worker_main.prepare_exit()  # so that the exit handlers of the following imports run
+        if found is not None:
+            run_leading_imports(*found, limit, restart)
+    if limit != 0 and (why := unfit()):
+        restart(0, why)
     return serve(control, int(agent))
+
+
+def _show_arguments(target: Sequence[str], file: str) -> None:
+    if target[0] == "-m":
+        script_loader.become_script(["-m", *target[2:]], file)
+        sys.argv[0] = file or "-m"
+    else:
+        script_loader.become_script([script_location.script_path(target[0]), *target[1:]], file)
 
 
 # ---------------------------------------------------------------- what is imported
@@ -99,13 +121,17 @@ def import_optimizers() -> None:
     torch.optim.SGD([torch.zeros(1, requires_grad=True)])
 
 
-def run_leading_imports(path: str, folder: str) -> None:
-    """Run the script's leading imports. An import that fails here fails again in the script, which reports it."""
+def run_leading_imports(path: str, folder: str, limit: int | None, reject: Callable[[int, str], object]) -> None:
+    """Run the script's leading imports. An import that fails here fails again in the script, which reports it.
+
+    At most `limit` statements run. `reject` gets the position of one that each worker must run itself, and the reason.
+    """
     try:
         with io.open_code(path) as file:
             source = file.read()
-        for statement in leading_imports(ast.parse(source), folder):
-            exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
+        for position, statement in enumerate(islice(leading_imports(ast.parse(source), folder), limit)):
+            with import_effects.checked(partial(reject, position)):
+                exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
     except BaseException as error:  # noqa: BLE001 - third-party code, which may even call sys.exit()
         print(f"orch: stopped at {type(error).__name__}: {error}", file=sys.stderr)
 
@@ -151,13 +177,13 @@ def _is_installed(root: str, folder: str) -> bool:
 @contextlib.contextmanager
 def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
     """Put the script's folder first on `sys.path` temporarily, as it will be when the script runs."""
-    before = list(sys.path)
     if found is not None:
         sys.path.insert(0, found[1])
     try:
         yield
     finally:
-        sys.path[:] = before
+        if found is not None and found[1] in sys.path:  # the entries that imports have added stay
+            sys.path.remove(found[1])
 
 
 def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
@@ -175,5 +201,4 @@ def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
 def enter() -> None:
     """Run the fork server as a program, and continue with the worker's entry point in each forked worker."""
     program = main(sys.argv[1:]).program
-    sys.argv = [worker_main.__file__, *program[program.index(worker_main.__name__) + 1 :]]
-    worker_main.enter()
+    worker_main.enter(program[program.index(worker_main.__name__) + 1 :])

@@ -17,7 +17,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from orch_core import failpoints, plugins
@@ -32,7 +32,7 @@ from orch_runtime.local.shared_memory import attach
 from orch_runtime.protocol.worker.member import is_failure
 from orch_runtime.worker import device_errors, journal, missing_init, script_errors
 from orch_runtime.worker.device_guard import DeviceGuard
-from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.internals import import_effects, split_by_rank
 from orch_runtime.worker.internals.import_hooks import ImportHooks
 from orch_runtime.worker.run import attach as attach_run
 from orch_runtime.worker.script_loader import program
@@ -119,7 +119,7 @@ def activate_integrations(session: Session) -> None:
     for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == missing_init.KIND):
         imports.after(name, partial(installed.integrate, name, imports.after))
     split_by_rank.install(imports.after)
-    sys.meta_path.insert(0, imports)
+    imports.install()
 
 
 def _exporting(setting: WorkerSettings) -> AbstractContextManager[Callable[[], None]]:
@@ -166,6 +166,7 @@ def _set_rank_variables(setting: WorkerSettings, guard: DeviceGuard) -> None:
     rank = setting.place * setting.spec.procs_per_worker + setting.local_rank
     os.environ["RANK"] = str(rank)
     os.environ["LOCAL_RANK"] = str(rank if guard.index is None else guard.index)
+    import_effects.update_ranks()
 
 
 def _hold_lifeline() -> None:
@@ -337,11 +338,18 @@ def _end_now(codes: list[int]) -> None:
     os._exit(codes[0] if codes else 1)
 
 
-def enter() -> None:
-    """Run the worker as a program and exit with its exit code."""
+@cache
+def prepare_exit() -> list[int]:
+    """Register the last exit handler, and return the list for its exit code. Earlier handlers will never run."""
     codes: list[int] = []
-    atexit.register(_end_now, codes)  # the first one that is registered is the last one that runs
-    codes.append(main(sys.argv[1:]))
+    atexit.register(_end_now, codes)
+    return codes
+
+
+def enter(argv: Sequence[str] | None = None) -> None:
+    """Run the worker as a program and exit with its exit code."""
+    codes = prepare_exit()
+    codes.append(main(sys.argv[1:] if argv is None else argv))
     sys.exit(codes[0])
 
 

@@ -14,14 +14,24 @@ import tempfile
 import types
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local import code_archive, script_location, setup_files
+from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.internals import pinned_imports, pinned_reads
 
+PATCH = Patch(
+    "sys.{argv,modules}",
+    "tempfile.tempdir",
+    reason="Runs the script as __main__ with its own arguments, and chooses a temporary folder even if all disks are"
+    " full.",
+)
+
 Program = Callable[[], None]
+
+_main_modules: dict[tuple[str, ...], types.ModuleType] = {}
+_replaced: list[types.ModuleType] = []  # their code is still running
 
 
 def program(argv: Sequence[str]) -> Program:
@@ -58,6 +68,21 @@ def pin(argv: Sequence[str], *, with_setup: bool = False) -> None:
         pinned_reads.install(orders, root, argv[1:])
 
 
+def become_script(argv: Sequence[str], file: str = "") -> types.ModuleType:
+    """Give the process a script's `sys.argv` and an empty ``__main__`` module, and return that module.
+
+    A second call with the same arguments changes nothing, so a forked worker keeps what the fork server's imports have
+    done to both. The list is changed in place, because modules that are already imported may refer to it.
+    """
+    if _main_modules.get(key := tuple(argv)) is not sys.modules["__main__"]:
+        module = _main_modules[key] = types.ModuleType("__main__")
+        vars(module).update({"__file__": file} if file else {}, __builtins__=builtins, __cached__=None)
+        _replaced.append(sys.modules["__main__"])
+        PATCH.update(sys, "modules", {"__main__": module})
+        sys.argv[:] = argv
+    return _main_modules[key]
+
+
 def _script(path: str, arguments: Sequence[str]) -> Program:
     full = os.path.abspath(path)
     try:
@@ -67,7 +92,6 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
         raise ConfigurationError(
             f"the script {path} cannot be read: {error.strerror or error}; a worker has looked for {full}"
         ) from error
-    sys.argv = [path, *arguments]
     sys.path.insert(0, os.path.dirname(os.path.realpath(full)))
     lines = importlib.util.decode_source(source).splitlines(keepends=True)
     linecache.cache[full] = (
@@ -77,13 +101,14 @@ def _script(path: str, arguments: Sequence[str]) -> Program:
         full,
     )  # replays need the original source, even if the file is edited later
     loader = importlib.machinery.SourceFileLoader("__main__", full)
-    module = _main_module(full, None, None, loader)
+    module = become_script([path, *arguments], full)
+    module.__loader__ = loader
     return lambda: exec(compile(source, full, "exec", dont_inherit=True), module.__dict__)
 
 
 def _module(name: str, arguments: Sequence[str]) -> Program:
     sys.path.insert(0, script_location.module_folder())
-    sys.argv = ["-m", *arguments]  # as in Python while it searches for the module
+    module = become_script(["-m", *arguments])  # as in Python while it imports the module's packages
     try:
         spec = importlib.util.find_spec(name)
         if spec is not None and spec.submodule_search_locations is not None:
@@ -95,23 +120,9 @@ def _module(name: str, arguments: Sequence[str]) -> Program:
         raise ConfigurationError(f"there is no module {name} to run: check its spelling and the current folder")
     code = spec.loader.get_code(name)
     assert spec.origin is not None
-    sys.argv = [spec.origin, *arguments]
-    module = _main_module(spec.origin, spec.parent, spec, spec.loader)
+    sys.argv[:1] = [spec.origin]
+    vars(module).update(__file__=spec.origin, __package__=spec.parent, __spec__=spec, __loader__=spec.loader)
     return lambda: exec(code, module.__dict__)  # type: ignore[arg-type]  # a source file always has code
-
-
-def _main_module(path: str, package: str | None, spec: Any, loader: Any) -> types.ModuleType:
-    """Install a new ``__main__`` module for the script, so that pickle and child processes can find its classes."""
-    module = types.ModuleType("__main__")
-    module.__dict__.update(
-        __file__=path, __package__=package, __spec__=spec, __loader__=loader, __builtins__=builtins, __cached__=None
-    )
-    _kept.append(sys.modules["__main__"])
-    sys.modules["__main__"] = module
-    return module
-
-
-_kept: list[types.ModuleType] = []
 
 
 def _allow_full_temporary_folder() -> None:
@@ -121,4 +132,4 @@ def _allow_full_temporary_folder() -> None:
             tempfile.gettempdir()
             tempfile.tempdir = None  # the script may still set TMPDIR
         except FileNotFoundError:
-            tempfile.tempdir = os.environ.get("TMPDIR") or "/tmp"
+            PATCH.set(tempfile, "tempdir", os.environ.get("TMPDIR") or "/tmp")

@@ -7,6 +7,14 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "sys.meta_path",
+    "importlib.abc.Loader.exec_module",
+    reason="Applies a library's patches when the script imports that library.",
+)
+
 Act = Callable[[], object]
 
 
@@ -16,6 +24,10 @@ class ImportHooks:
     def __init__(self) -> None:
         self._waiting: dict[str, list[Act]] = {}
         self._executed: set[str] = set()  # Python marks these as initializing until their callbacks have returned
+
+    def install(self) -> None:
+        """Begin to observe this process's imports."""
+        PATCH.prepend(sys, "meta_path", self)
 
     def after(self, name: str, act: Act) -> None:
         """Call `act` once module `name` and its packages are completely imported, or now if they already are.
@@ -57,7 +69,7 @@ class ImportHooks:
             for act in self._waiting.pop(name, ()):
                 act()
 
-        spec.loader.exec_module = execute_and_notify  # type: ignore[method-assign]  # each module has a loader of its own
+        PATCH.set(spec.loader, "exec_module", execute_and_notify)  # each module has a loader of its own
         return spec
 
 

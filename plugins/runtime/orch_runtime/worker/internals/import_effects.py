@@ -1,0 +1,77 @@
+"""The check that an import in the fork server has the same effect as it would have in each worker.
+
+The server has no rank, so a library that reads ``RANK`` at import would take every worker for the main process. A
+forked worker also gets a new working directory and new seeds, which would undo those that an import has set.
+"""
+
+import os
+import random
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from orch_runtime.patch_registry import Patch
+from orch_runtime.worker.internals.frame_variables import callers
+from orch_runtime.worker.internals.split_by_rank import VARIABLES
+
+WATCH = Patch(
+    "os.environ.__getitem__",
+    reason="In the fork server, finds imports that read the rank, and leaves them to the workers.",
+    off="ORCH_COLD_START=1",
+)
+RANK = Patch(
+    "{lightning.fabric,torchmetrics}.utilities.rank_zero_only.rank",
+    reason="Gives a forked worker's rank to these libraries, which read it when they are imported.",
+    off="ORCH_COLD_START=1",
+)
+
+#: Modules that only store a variable's value in ``rank_zero_only.rank``, where a worker can correct it.
+CORRECTED = {
+    "lightning.fabric.utilities.rank_zero": "RANK",
+    "lightning_fabric.utilities.rank_zero": "RANK",
+    "torchmetrics.utilities.prints": "LOCAL_RANK",
+}
+LOOKUP_MODULES = ("os", "collections.abc", "_collections_abc")
+
+
+@contextmanager
+def checked(reject: Callable[[str], object]) -> Iterator[None]:
+    """Call `reject` with a reason if code in this context must run in each worker, and before it acts on a rank."""
+    process, original = os.getpid(), type(os.environ).__getitem__
+
+    def look_up(environment: Any, name: str) -> str:
+        if environment is os.environ and name in VARIABLES and os.getpid() == process:
+            modules = (frame.f_globals.get("__name__") for frame in callers(sys._getframe(1)))
+            if (reader := next((one for one in modules if one not in LOOKUP_MODULES), None)) not in CORRECTED:
+                reject(f"{reader} reads {name}")
+        return original(environment, name)
+
+    # A Mersenne Twister's words change when it is seeded, within the first two draws, and then once in 624 draws.
+    random.random()
+    np.random.random()
+    before = _settings()
+    with WATCH.temporarily(type(os.environ), "__getitem__", look_up):
+        yield
+    if changed := [name for name, value in _settings().items() if value != before[name]]:
+        reject(f"an import sets {changed[0]}")
+
+
+def update_ranks() -> None:
+    """Give the rank in the environment to those of the `CORRECTED` modules that are already imported."""
+    for module, variable in CORRECTED.items():
+        if (decorator := getattr(sys.modules.get(module), "rank_zero_only", None)) is not None:
+            RANK.set(decorator, "rank", int(os.environ[variable]))
+
+
+def _settings() -> dict[str, object]:
+    numpy_state: Any = np.random.get_state()
+    return {
+        "the working directory": os.readlink("/proc/self/cwd"),
+        "torch's seed": torch.initial_seed(),
+        "Python's seed": random.getstate()[1][1],
+        "NumPy's seed": int(numpy_state[1][1]),
+    }
