@@ -163,6 +163,7 @@ class JobSpec:
     main_timeout_s: float = 1800.0  # the longest wait for a new main worker; 0: training never pauses for it
     dashboard_plugin: str = "panel"  # the plugin that serves the job's page, if it has one
     consensus_options: Mapping[str, str] = field(default_factory=dict)
+    pin: str = "all"  # what new workers read as it was at the start: "code", also configuration ("all"), or "none"
 
     @property
     def coordinators_move(self) -> bool:

@@ -14,6 +14,16 @@ from typing import Any
 
 from orch_core.hookspecs import hookimpl
 from orch_integration_lightning import unsupported_settings
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "lightning.Trainer.{__init__,fit}",
+    "lightning.Fabric.launch",
+    "lightning.pytorch.strategies.StrategyRegistry.register",
+    "lightning.pytorch.utilities.rank_zero_only.rank",
+    reason="Gives every Trainer orch's strategy, and refuses a Fabric of several processes.",
+    off="--no-integrations",
+)
 
 
 @hookimpl
@@ -36,9 +46,11 @@ def adopt(framework: str) -> None:
     from orch_integration_lightning.strategy import OnOrch, strategy_of
 
     module = importlib.import_module(framework)
-    importlib.import_module(f"{framework}.utilities.rank_zero").rank_zero_only.rank = int(os.environ.get("RANK", "0"))
+    PATCH.set(module.utilities.rank_zero_only, "rank", int(os.environ.get("RANK", "0")))
     strategy = strategy_of(framework)
-    module.strategies.StrategyRegistry.register(OnOrch.strategy_name, strategy, description="trains on orch")
+    PATCH.hook(
+        module.strategies.StrategyRegistry.register, OnOrch.strategy_name, strategy, description="trains on orch"
+    )
     environment = importlib.import_module(f"{framework}.plugins.environments").ClusterEnvironment
     kind = module.Trainer
     plain_init, plain_fit = kind.__init__, kind.fit
@@ -69,7 +81,8 @@ def adopt(framework: str) -> None:
             given["ckpt_path"] = None
         return plain_fit(**given)
 
-    kind.__init__, kind.fit = make, fit
+    PATCH.set(kind, "__init__", make)
+    PATCH.set(kind, "fit", fit)
     loggers.adopt(framework)
     orch_adapters.watch(kind, "is_global_zero", "global_rank")
     orch_adapters.watch(module.LightningModule, "global_rank")
@@ -101,4 +114,4 @@ def _guard_fabric(module: str) -> None:
         unsupported_settings.check_fabric(self.world_size)
         return plain_launch(self, *args, **options)
 
-    fabric.launch = launch
+    PATCH.set(fabric, "launch", launch)

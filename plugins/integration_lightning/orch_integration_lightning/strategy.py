@@ -30,6 +30,16 @@ from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
 from orch_integration_lightning.training_data import JobEpochs, Placeholder, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "lightning.LightningModule._on_before_batch_transfer",
+    "lightning.Trainer.fit_loop.{on_advance_end,on_run_end,epoch_loop._results.log}",
+    "lightning.Trainer._logger_connector.{log_metrics,on_batch_start}",
+    "lightning.pytorch.loggers.Logger.log_metrics",
+    reason="While a Trainer runs, keeps its loop in step with the job, and records the values that it logs.",
+    off="--no-integrations",
+)
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"
 STATISTICS = "the running statistics of BatchNorm"
@@ -244,7 +254,7 @@ class OnOrch:
 
     def _replace(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
         """Override the method `name` of `owner` until `teardown`. `method` gets the original as its first argument."""
-        vars(owner)[name] = functools.partial(method, getattr(owner, name))
+        PATCH.set(owner, name, functools.partial(method, getattr(owner, name)))
         self._replaced.append((owner, name))
 
     def _log_metrics(self, number: int, log: Callable[..., None], metrics: Any, step: int | None = None) -> None:

@@ -118,7 +118,7 @@ class Replay:
         torch = None if near is None else record.checkpoints[near].manifest.get("torch")
         result = Result(wanted, Comparison(record.curves, first, self._tolerance, torch), planned[0].start)
         if any(leg.spec.code is None for leg in planned):
-            result.notes.append("An earlier release has run this job without pinning its code: the present files ran.")
+            result.notes.append("This job ran without pinning its code: the present files ran.")
         return result
 
     def _follow(self, result: Result, planned: Sequence[Leg], *, verifies: bool = False, **orders: Any) -> None:

@@ -62,7 +62,7 @@ class LegProcess:
         variables = worker_environment(shared, spec, WorkerId("w0.1"))
         del variables[WORKER_MARKER]
         variables |= {"ORCH_JOB": spec.name, "RANK": "0", "LOCAL_RANK": "0", "PYTHONUTF8": "1"}
-        return variables | code_variables(self.job_folder, spec.code)
+        return variables | code_variables(self.job_folder, spec.code, replace(spec, cluster=None))
 
 
 def _receive(messages: Connection, process: "subprocess.Popen[bytes]") -> Message:

@@ -10,8 +10,14 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import is_orch_module
 from orch_streams.library_workarounds import is_webdataset, is_webdataset_mix, name_of
+
+PATCH = Patch(
+    "datasets.iterable_dataset.MappedExamplesIterable.function",
+    reason="In orch's copy of a stream, notices a batched map() that changes the number of rows.",
+)
 
 LIBRARIES = frozenset({"datasets", "webdataset"})
 
@@ -45,7 +51,7 @@ class BatchedMaps:
         for part in parts:
             is_map = type(part).__name__ == "MappedExamplesIterable"
             if is_map and part.batched and not inspect.iscoroutinefunction(part.function):
-                part.function = self._watched(part.function)
+                PATCH.set(part, "function", self._watched(part.function))
 
     def _watched(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def call(batch: Any, *args: Any, **options: Any) -> Any:

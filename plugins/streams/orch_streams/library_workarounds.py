@@ -5,7 +5,14 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import seed_of
+
+PATCH = Patch(
+    "webdataset.DataPipeline.{pipeline,nsamples,repetitions}",
+    "webdataset.*.{kw,deterministic,seed,epoch}",
+    reason="In orch's copy of a WebDataset, seeds the shuffles, and divides an epoch's samples among the lanes.",
+)
 
 FORGETS_BUFFER = "state_dict() lacks what is in the buffer of its shuffle(), unlike that of orch.shuffled()"
 
@@ -19,11 +26,12 @@ def make_repeatable(parts: Iterable[Any], seed: int, epoch: int) -> None:
     for number, part in enumerate(one for one in parts if is_webdataset(one)):
         own, known = seed_of("webdataset", seed, number) >> 32, getattr(part, "__dict__", {})
         if name_of(known.get("f")) == "_shuffle" and part.kw.get("seed") is None and part.kw.get("rng") is None:
-            part.kw["seed"] = own
+            PATCH.update(part, "kw", {"seed": own})
         elif known.get("deterministic") is False:
-            part.deterministic, part.seed = True, own
+            PATCH.set(part, "deterministic", True)
+            PATCH.set(part, "seed", own)
         elif known.get("epoch") == -1:
-            part.epoch += epoch
+            PATCH.set(part, "epoch", part.epoch + epoch)
 
 
 def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> None:
@@ -33,10 +41,10 @@ def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> 
     """
     for part in parts:
         if is_webdataset(part) and hasattr(part, "pipeline") and lanes != processes:
-            part.pipeline = [stage for stage in part.pipeline if name_of(stage) != "check_empty"]
+            PATCH.set(part, "pipeline", [stage for stage in part.pipeline if name_of(stage) != "check_empty"])
             if part.nsamples > 0:
-                part.nsamples = len(range(lane, part.nsamples * processes, lanes))
-                part.repetitions *= bool(part.nsamples)
+                PATCH.set(part, "nsamples", len(range(lane, part.nsamples * processes, lanes)))
+                PATCH.set(part, "repetitions", part.repetitions * bool(part.nsamples))
 
 
 def why_one_lane(parts: Iterable[Any]) -> str:

@@ -15,8 +15,19 @@ from opentelemetry.sdk._logs.export import LogRecordExporter
 from opentelemetry.sdk.metrics.export import MetricExporter
 from opentelemetry.sdk.trace.export import SpanExporter
 
+from orch_runtime.api.patches import Patch
 from orch_telemetry_otlp.encoding import ResourceFor, SpanEncoder
 from orch_telemetry_otlp.settings import Protocol, Settings, Signal, Target
+
+RANDOM = Patch(
+    "opentelemetry.*",
+    reason="With telemetry, replaces the SDK's references to `random`, so that it does not advance the script's "
+    "generator.",
+)
+ENCODER = Patch(
+    "opentelemetry.exporter.otlp.proto.{grpc,http}.trace_exporter.encode_spans",
+    reason="With telemetry, encodes orch's spans.",
+)
 
 LIBRARY = "opentelemetry.exporter.otlp"
 # OTLP's retryable gRPC and HTTP status codes. Any other code is a permanent rejection of the data.
@@ -98,9 +109,9 @@ def isolate_random() -> None:
     for module in [module for name, module in [*sys.modules.items()] if name.partition(".")[0] == "opentelemetry"]:
         for attribute, value in list(vars(module).items()):
             if value is random:
-                setattr(module, attribute, own)
+                RANDOM.set(module, attribute, own)
             elif getattr(value, "__self__", None) is _SHARED_RANDOM:
-                setattr(module, attribute, getattr(own, value.__name__))
+                RANDOM.set(module, attribute, getattr(own, value.__name__))
 
 
 def connect(settings: Settings, resource_for: ResourceFor) -> SdkExporters:
@@ -112,7 +123,7 @@ def connect(settings: Settings, resource_for: ResourceFor) -> SdkExporters:
     for signal, target in settings.targets.items():
         module = _module(signal, target.protocol)
         if signal == "traces":  # the only SDK function that is replaced; tests check that it still exists
-            module.encode_spans = SpanEncoder(resource_for, module.encode_spans)
+            ENCODER.set(module, "encode_spans", SpanEncoder(resource_for, module.encode_spans))
         options = _for_grpc(target) if target.protocol == "grpc" else _for_http(target)
         exporters[signal] = getattr(module, _NAMES[signal][1])(timeout=target.timeout_s, **options)
     return SdkExporters(exporters.get("metrics"), exporters.get("traces"), exporters.get("logs"))

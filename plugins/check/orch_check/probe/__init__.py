@@ -6,10 +6,9 @@ the script's, and the coordinators and the agent of a job stay small.
 
 import json
 import os
-import sys
 
 from orch_check.probe import control_randomness, disable_experiment_trackers, frameworks
-from orch_check.probe.patching import IMPORTS, after_import
+from orch_check.probe.imports import IMPORTS, after_import
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions
 from orch_runtime.api import probe as runtime
@@ -39,5 +38,5 @@ def install() -> None:
 
 def disable_trackers() -> None:
     """Activate the patches that follow imports, and with them turn off the script's experiment trackers."""
-    sys.meta_path.insert(0, IMPORTS)
+    IMPORTS.install()
     disable_experiment_trackers.disable()

@@ -5,9 +5,21 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from orch_check.probe.patching import IMPORTS, after_import, wrap
+from orch_check.probe.imports import IMPORTS, after_import
 from orch_check.probe.recorder import Recorder
 from orch_runtime.api import probe as runtime
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "torch.nn.functional.{dropout,dropout1d,dropout2d,dropout3d,alpha_dropout,feature_alpha_dropout}",
+    "torch.nn.functional.scaled_dot_product_attention",
+    "torch.jit._builtins._register_builtin",
+    "torch.{nn.RNNBase,optim.Optimizer}.__init__",
+    "torch.utils.data._utils.fetch.{_MapDatasetFetcher,_IterableDatasetFetcher}.fetch",
+    "torch.utils.data.dataloader._MultiProcessingDataLoaderIter._next_data",
+    "torch.optim.optimizer.register_optimizer_step_post_hook",
+    reason="Under orch check, turns off dropout, and varies seeds and rounding to measure their effect.",
+)
 
 DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
 
@@ -30,11 +42,15 @@ def disable_dropout(torch: Any) -> None:
 
     functional = torch.nn.functional
     for name in DROPOUTS:
-        setattr(functional, name, no_dropout)
-    wrap(functional, "scaled_dot_product_attention", attend)
-    wrap(torch.nn.RNNBase, "__init__", make_rnn)
+        PATCH.set(functional, name, no_dropout)
+    PATCH.wrap(functional, "scaled_dot_product_attention", attend)
+    PATCH.wrap(torch.nn.RNNBase, "__init__", make_rnn)
     # TorchScript cannot compile a wrapper, so it gets the operator itself.
-    torch.jit._builtins._register_builtin(functional.scaled_dot_product_attention, "aten::scaled_dot_product_attention")
+    PATCH.hook(
+        torch.jit._builtins._register_builtin,
+        functional.scaled_dot_product_attention,
+        "aten::scaled_dot_product_attention",
+    )
 
 
 def seed_like_a_worker(seed: int) -> None:
@@ -61,7 +77,7 @@ def vary_rounding(torch: Any) -> None:
         original(*args, **kwargs)
         runtime.vary_rounding()
 
-    wrap(torch.optim.Optimizer, "__init__", make_optimizer)
+    PATCH.wrap(torch.optim.Optimizer, "__init__", make_optimizer)
 
 
 def scale_weights(scale: float, torch: Any) -> None:
@@ -74,7 +90,7 @@ def scale_weights(scale: float, torch: Any) -> None:
                 if parameter.requires_grad:
                     parameter.data.mul_(scale)
 
-    wrap(torch.optim.Optimizer, "__init__", make_optimizer)
+    PATCH.wrap(torch.optim.Optimizer, "__init__", make_optimizer)
 
 
 class _Reseeder:
@@ -92,11 +108,11 @@ class _Reseeder:
         from torch.optim.optimizer import register_optimizer_step_post_hook
         from torch.utils.data import _utils, dataloader
 
-        wrap(torch.optim.Optimizer, "__init__", self._make_optimizer)
-        wrap(_utils.fetch._MapDatasetFetcher, "fetch", self._load)
-        wrap(_utils.fetch._IterableDatasetFetcher, "fetch", self._load)
-        wrap(dataloader._MultiProcessingDataLoaderIter, "_next_data", self._load)
-        register_optimizer_step_post_hook(self._after_step)
+        PATCH.wrap(torch.optim.Optimizer, "__init__", self._make_optimizer)
+        PATCH.wrap(_utils.fetch._MapDatasetFetcher, "fetch", self._load)
+        PATCH.wrap(_utils.fetch._IterableDatasetFetcher, "fetch", self._load)
+        PATCH.wrap(dataloader._MultiProcessingDataLoaderIter, "_next_data", self._load)
+        PATCH.hook(register_optimizer_step_post_hook, self._after_step)
 
     def _make_optimizer(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._has_optimizer = True

@@ -5,7 +5,18 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from orch_check.probe.patching import after_import, wrap
+from orch_check.probe.imports import after_import
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "wandb.{init,login}",
+    "swanlab.init",
+    "neptune.init_run",
+    "comet_ml.start",
+    "mlflow.set_tracking_uri",
+    "huggingface_hub.{HfApi,hf_api}.*",
+    reason="Under orch check and orch replay, turns off experiment trackers and writes to the Hugging Face Hub.",
+)
 
 HUB_WRITES = (
     *("create_commit", "upload_file", "upload_folder", "upload_large_folder", "preupload_lfs_files"),
@@ -44,12 +55,12 @@ def disable() -> None:
 
 def _override(module: Any, name: str, **forced: Any) -> None:
     if hasattr(module, name):
-        wrap(module, name, lambda original, /, *args, **kwargs: original(*args, **kwargs | forced))
+        PATCH.wrap(module, name, lambda original, /, *args, **kwargs: original(*args, **kwargs | forced))
 
 
 def _skip(module: Any, name: str) -> None:
     if hasattr(module, name):
-        wrap(module, name, lambda *args, **kwargs: None)
+        PATCH.wrap(module, name, lambda *args, **kwargs: None)
 
 
 def _disable_uploads(module: Any) -> None:
@@ -63,5 +74,5 @@ def _disable_uploads(module: Any) -> None:
 
     for name, replacement in {**dict.fromkeys(HUB_WRITES, write), "create_repo": create_repo}.items():
         if hasattr(module.HfApi, name):
-            wrap(module.HfApi, name, replacement)
-            setattr(module, name, getattr(module.api, name))  # the module's functions are methods of this instance
+            PATCH.wrap(module.HfApi, name, replacement)
+            PATCH.set(module, name, getattr(module.api, name))  # the module's functions are methods of this instance

@@ -3,8 +3,16 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orch_check.probe.patching import after_import, wrap
+from orch_check.probe.imports import after_import
 from orch_check.probe.recorder import Recorder
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "transformers.trainer_callback.CallbackHandler.on_log",
+    "accelerate.Accelerator.log",
+    "lightning.Trainer._logger_connector.{on_batch_end,on_epoch_end}",
+    reason="Under orch check, records the values that the script logs.",
+)
 
 LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
@@ -34,10 +42,10 @@ def observe(recorder: Recorder) -> None:
             original(connector)
 
     def patch_lightning(module: Any) -> None:
-        wrap(module._LoggerConnector, "on_batch_end", on_batch_end)
-        wrap(module._LoggerConnector, "on_epoch_end", on_end)
+        PATCH.wrap(module._LoggerConnector, "on_batch_end", on_batch_end)
+        PATCH.wrap(module._LoggerConnector, "on_epoch_end", on_end)
 
-    after_import("transformers.trainer_callback", lambda module: wrap(module.CallbackHandler, "on_log", on_log))
-    after_import("accelerate.accelerator", lambda module: wrap(module.Accelerator, "log", log))
+    after_import("transformers.trainer_callback", lambda module: PATCH.wrap(module.CallbackHandler, "on_log", on_log))
+    after_import("accelerate.accelerator", lambda module: PATCH.wrap(module.Accelerator, "log", log))
     for package in LIGHTNING:
         after_import(f"{package}.trainer.connectors.logger_connector.logger_connector", patch_lightning)

@@ -9,9 +9,16 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orch_check.probe.patching import wrap
 from orch_check.trace_files import ACCELERATED, FIRST_PID, MAIN, PLAIN, SAVED, Instructions, Position, Sketch
 from orch_runtime.api import probe as runtime
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "torch.optim.optimizer.register_optimizer_step_{pre,post}_hook",
+    "torch.{autocast.__init__,save}",
+    "safetensors.torch.save_file",
+    reason="Under orch check, records the script's steps, precision and saves.",
+)
 
 
 class Recorder:
@@ -28,10 +35,10 @@ class Recorder:
         """Register the hooks, once torch has been imported."""
         from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-        register_optimizer_step_pre_hook(self._before_step)
-        register_optimizer_step_post_hook(self._after_step)
-        wrap(torch.autocast, "__init__", self._note_autocast)
-        wrap(torch, "save", self._note_save)
+        PATCH.hook(register_optimizer_step_pre_hook, self._before_step)
+        PATCH.hook(register_optimizer_step_post_hook, self._after_step)
+        PATCH.wrap(torch.autocast, "__init__", self._note_autocast)
+        PATCH.wrap(torch, "save", self._note_save)
 
     def log(self, source: str, values: Mapping[str, Any]) -> None:
         """Write the numeric entries of `values` to the trace, each labelled with `source`, the API that logged it."""
@@ -45,7 +52,7 @@ class Recorder:
             self._write(fact=fact)
 
     def attach_safetensors(self, module: Any) -> None:
-        wrap(module, "save_file", self._note_save)
+        PATCH.wrap(module, "save_file", self._note_save)
 
     def _note_save(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         original(*args, **kwargs)

@@ -25,7 +25,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from orch_replay.messages import Origin, Phase
 from orch_replay.probe.script_frames import script_frame
+from orch_runtime.api.patches import Patch
 from orch_runtime.api.replay import tensors_in
+
+PATCH = Patch(
+    "torch.nn.modules.module.register_module_{forward_pre,forward}_hook",
+    reason="Under orch replay, traces a value that is not finite to its module.",
+)
 
 SAMPLES, PARAMETER, OUTSIDE = "samples", "parameter ", "a tensor from before the pass"
 VALUES = ("", "-inf", "inf", "nan")  # by severity
@@ -74,8 +80,10 @@ class NonFiniteTracer(TorchDispatchMode):
         self.first_accident: Origin | None = None
 
     def __enter__(self) -> Self:
-        self._hooks.enter_context(register_module_forward_pre_hook(lambda module, _: self._modules.append(module)))
-        self._hooks.enter_context(register_module_forward_hook(self._leave_module, always_call=True))
+        self._hooks.enter_context(
+            PATCH.hook(register_module_forward_pre_hook, lambda module, _: self._modules.append(module))
+        )
+        self._hooks.enter_context(PATCH.hook(register_module_forward_hook, self._leave_module, always_call=True))
         super().__enter__()  # type: ignore[no-untyped-call]
         return self
 

@@ -25,6 +25,8 @@ def pin(spec: JobSpec, job_folder: Path, *, tidies: bool = True) -> tuple[JobSpe
     messages: list[str] = []
     if given := os.environ.pop(code_archive.VARIABLE, ""):
         version = CodeVersion(code_versions.save(job_folder, CodeArchive.read(Path(given)).encode()))
+    elif spec.pin == "none":
+        return replace(spec, code=None), []
     elif spec.module or os.path.isfile(spec.script):
         version, messages = code_versions.store(job_folder, spec, os.getcwd())
     else:  # a pipe, which can be read only once

@@ -10,6 +10,7 @@ def connect_probe() -> None:
     if getattr(sys.modules.get("orch_check.probe.orch_state_access"), "SEEDS", "") == "orch_core.worker.seeds":
         from orch_runtime.worker.internals.import_hooks import ImportHooks
 
-        sys.meta_path.insert(0, imports := ImportHooks())
+        imports = ImportHooks()
+        imports.install()
         for name in ("worker.seeds", "worker.run"):
             imports.after(f"orch_runtime.{name}", partial(import_module, f"orch_core.{name}"))

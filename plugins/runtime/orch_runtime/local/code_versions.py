@@ -143,7 +143,8 @@ def variables(job_folder: Path, version: CodeVersion | None, spec: JobSpec | Non
     nearby = (*submitted, job_folder.with_name(job_folder.name.partition("@")[0]), job_folder)
     folders = tuple(str(setup_folder(folder, version)) for folder in nearby)
     restarts = spec is not None and traits_of(spec.mode).restarts_all
-    orders = setup_files.SetupOrders(folders, version.stored_at, restarts=restarts)
+    only_modules = spec is not None and spec.pin != "all"
+    orders = setup_files.SetupOrders(folders, version.stored_at, restarts=restarts, only_modules=only_modules)
     return {
         setup_files.VARIABLE: codec.encode(orders).decode(),
         code_archive.VARIABLE: str(archive_path(job_folder, version.digest)),

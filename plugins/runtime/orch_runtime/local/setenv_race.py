@@ -14,6 +14,13 @@ import os
 import threading
 from itertools import count
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "os.putenv",
+    reason="Keeps a new environment variable from crashing one of orch's threads that is reading the environment.",
+)
+
 _libc = ctypes.PyDLL(None)
 _libc.getenv.restype = _libc.strdup.restype = _libc.calloc.restype = ctypes.c_void_p
 _ADDRESS = ctypes.c_void_p.in_dll(_libc, "environ")
@@ -33,7 +40,7 @@ def make_safe() -> None:
                 room.append(_empty(key))
             plain(name, value)
 
-    os.putenv = putenv  # type: ignore[assignment]
+    PATCH.set(os, "putenv", putenv)
 
 
 class _EnvironArray:

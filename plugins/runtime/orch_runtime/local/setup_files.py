@@ -32,6 +32,7 @@ class SetupOrders:
     folders: tuple[str, ...]  # the first one that exists is used; otherwise the last one is created
     stored_at: float  # see `CodeVersion`
     restarts: bool  # the script resumes from its own files after a failure, as under `orch torchrun`
+    only_modules: bool = False  # `--pin code`: configuration files are read from the disk
 
 
 class SetupFiles:

@@ -195,6 +195,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         telemetry=given["telemetry"] or "",
         grace_s=GRACE_S if grace_s is None else grace_s,
         integrations=False,
+        pin=given["pin"],
         health_check=given["health_check"] or "",
         script=found.script,
         module=found.module,

@@ -94,6 +94,7 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
 
     job = folder.read_description(path)
     if why := why_never(job.spec):
+        why += "; it runs with --pin none" if job.spec.pin == "none" else ""
         raise ConfigurationError(why)
     running_code = inspect(path).get("code")
     assert running_code is not None  # `why_never` refuses a job without stored code

@@ -125,7 +125,7 @@ class PeerHost:
                 scheduler_job=self._identity.scheduler_job,
             )
             spec, words = self.spec, list[str]()
-            if options.pins_code and found is not None and _is_same_script(spec, found.job):
+            if options.pins_code and spec.pin != "none" and found is not None and _is_same_script(spec, found.job):
                 spec = replace(spec, code=found.job.code)
             elif options.pins_code:
                 spec, words = code_pinning.pin(self.spec, claimed.path)

@@ -237,6 +237,12 @@ _DECLARATIONS = (
         field="integrations", affects_weights=True, listed_after="-m",
     ),
     Flag(
+        "--pin", "all|code|none", Group.CONFIGURATION, Secrecy.PUBLIC, Resume.ADDABLE,
+        "Which files new workers read as they were at the job's start. all: Python and configuration files. code: "
+        "only Python files. none: every worker reads the disk, and `orch update` is not available.",
+        field="pin", type=click.Choice(["all", "code", "none"]),
+    ),
+    Flag(
         "--resume", SWITCH, Group.COMMON, Secrecy.PUBLIC, Resume.REQUEST,
         "Continue from the newest checkpoint. It is that of --job, or of this script's newest job, whose options "
         "apply unless you give others. With --checkpoint the job may have run on another machine: only its "

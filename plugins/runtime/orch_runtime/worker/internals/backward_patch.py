@@ -16,6 +16,13 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.autograd.backward",
+    reason="Lets a loop over run.loader, or a worker with several processes, exchange gradients in backward().",
+)
+
 Losses = Tensor | Sequence[Tensor]
 Wrapper = Callable[[Losses, Callable[[Losses], None]], None]  # gets the losses, and a function that runs backward
 
@@ -68,4 +75,4 @@ def _patch() -> None:
     # Inside a compiled function Dynamo would trace every frame of orch that this one calls.
     untraced: Any = torch.compiler.disable(backward)
     untraced.is_watched = True
-    torch.autograd.backward = untraced
+    PATCH.set(torch.autograd, "backward", untraced)

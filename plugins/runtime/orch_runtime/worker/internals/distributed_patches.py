@@ -16,15 +16,25 @@ import torch.distributed as dist
 from torch import nn
 
 from orch_core.contracts.errors import LoopError
+from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.internals.torch_private import local_offsets
+
+TENSORS = Patch(
+    "torch.distributed.tensor.DTensor.{full_tensor,__reduce_ex__,_op_dispatcher._custom_op_handlers}",
+    "torch.distributed.tensor._random._rng_tracker",
+    "torch.nn.{Module.to_empty,init.eye_,utils.clip_grad_norm_}",
+    reason="After run.mesh(), initializes sharded tensors like whole ones, and refuses calls that would hang or "
+    "cover only one local shard.",
+)
+COLLECTIVES = Patch(
+    "torch.distributed.{all_reduce,reduce,reduce_scatter,reduce_scatter_tensor,all_to_all,all_to_all_single}",
+    "torch.distributed.{all_gather,all_gather_into_tensor,all_gather_object,gather,gather_object}",
+    "torch.distributed.{broadcast,broadcast_object_list,scatter,scatter_object_list}",
+    reason="After run.mesh(), refuses collectives that would take one worker's processes for the whole job.",
+)
 
 Function = Callable[..., Any]
 
-COMBINING = (
-    *("all_reduce", "reduce", "reduce_scatter", "reduce_scatter_tensor", "all_to_all", "all_to_all_single"),
-    *("all_gather", "all_gather_into_tensor", "all_gather_object", "gather", "gather_object"),
-    *("broadcast", "broadcast_object_list", "scatter", "scatter_object_list"),
-)
 #: Modules whose collectives are meant for the processes that share a sharded model, which are those of one worker.
 #: `generate()` keeps calling the model until the sequences of all of them have ended.
 FOR_ONE_MODEL = ("transformers.generation.",)
@@ -50,18 +60,19 @@ def install(meet: Callable[[str], object]) -> None:
     from torch.distributed.tensor import DTensor
 
     aten = torch.ops.aten
-    for operator in (aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float):
-        DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_randomly
-    for operator in (aten.rand_like.default, aten.randn_like.default):
-        DTensor._op_dispatcher._custom_op_handlers[operator] = _draw_like
-    replace(DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
-    DTensor._op_dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _whole_item
-    replace(DTensor, "__reduce_ex__", _refusing_local_shards)
-    replace(nn.Module, "to_empty", _marking_uninitialized)
-    replace(nn.init, "eye_", _copying_the_identity)
-    replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
-    for name in COMBINING:
-        replace(dist, name, _refusing_the_world)
+    handlers = {
+        **dict.fromkeys((aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float), _fill_randomly),
+        **dict.fromkeys((aten.rand_like.default, aten.randn_like.default), _draw_like),
+        aten._local_scalar_dense.default: _whole_item,
+    }
+    TENSORS.update(DTensor._op_dispatcher, "_custom_op_handlers", handlers)
+    replace(TENSORS, DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
+    replace(TENSORS, DTensor, "__reduce_ex__", _refusing_local_shards)
+    replace(TENSORS, nn.Module, "to_empty", _marking_uninitialized)
+    replace(TENSORS, nn.init, "eye_", _copying_the_identity)
+    replace(TENSORS, nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
+    for target in COLLECTIVES.targets:
+        replace(COLLECTIVES, dist, target.rpartition(".")[2], _refusing_the_world)
 
 
 def track_random_numbers(mesh: Any, device: torch.device) -> None:
@@ -73,17 +84,18 @@ def track_random_numbers(mesh: Any, device: torch.device) -> None:
     from torch.distributed.tensor import _random
 
     if device.type != "cpu" and hasattr(_random, "_resolve_device"):  # PyTorch 2.7
-        _random._rng_tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
-        _random._rng_tracker._device = device
+        tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
+        tracker._device = device
+        TENSORS.set(_random, "_rng_tracker", tracker)
 
 
-def replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
+def replace(patch: Patch, owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
     """Wrap an attribute of `owner`, also in those of the script's modules that have imported it by name."""
     original = getattr(owner, name)
-    setattr(owner, name, wrapped := wrap(original))
-    for names in [vars(module) for module in [*sys.modules.values()] if type(module) is ModuleType]:
-        if names.get(name) is original and not str(names.get("__file__")).startswith(_LIBRARIES):
-            names[name] = wrapped
+    patch.set(owner, name, wrapped := wrap(original))
+    for module in [module for module in [*sys.modules.values()] if type(module) is ModuleType]:
+        if vars(module).get(name) is original and not str(vars(module).get("__file__")).startswith(_LIBRARIES):
+            patch.set(module, name, wrapped)
 
 
 def _whole_item(operator: Any, args: Sequence[Any], _: Mapping[str, Any]) -> Any:

@@ -12,6 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.autograd._engine_run_backward",
+    reason="Until the script uses orch, detects training that orch would not protect.",
+)
+
 ENGINE = "_engine_run_backward"
 UPDATES = 3  # fewer may be an initialization from gradients
 PASSES_WATCHED = 1000
@@ -36,7 +43,7 @@ def watched(is_wanted: Callable[[], bool], found: Callable[[], None]) -> Iterato
         return original(outputs, *args, **options)
 
     if original is not None:
-        names[ENGINE] = run_backward
+        PATCH.set(torch.autograd, ENGINE, run_backward)
     try:
         yield
     finally:

@@ -36,16 +36,29 @@ from typing import IO, Any
 
 from orch_runtime.local.code_archive import GENERATED, JOB_START, CodeArchive
 from orch_runtime.local.own_code import PREFIX, is_installed_file, is_orch_file
+from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.internals import pinned_reads
 from orch_runtime.worker.internals.import_hooks import ImportHooks
 from orch_runtime.worker.internals.pinned_reads import located
+
+PATCH = Patch(
+    "sys.path_hooks",
+    "{io,_io}.open_code",
+    "importlib.machinery.SourceFileLoader.get_code",
+    "linecache.updatecache",
+    "pkgutil.iter_importer_modules.register",
+    "multiprocessing.spawn.get_preparation_data",
+    "{sys,threading}.excepthook",
+    "numba.core.config.CACHE_DIR",
+    reason="Makes imports and tracebacks use the project's Python files as they were when the job started.",
+    off="--pin none",
+)
 
 CLOCK_REALTIME_COARSE = 5  # the clock from which Linux takes the times of files
 NUMBA_CONFIG = "numba.core.config"
 INIT = "__init__.py"
 
 _open_code, _get_code, _update_lines = io.open_code, SourceFileLoader.get_code, linecache.updatecache
-_preparation_data = multiprocessing.spawn.get_preparation_data
 _read_archive = functools.lru_cache(maxsize=1)(CodeArchive.read)  # a forked worker has it from the fork server
 
 
@@ -175,24 +188,25 @@ def _separate_caches() -> None:
     NUMBA_CACHE_DIR would also reach programs that the script starts, and those run the files on the disk.
     """
     if _project is not None and _project.caches and (config := sys.modules.get(NUMBA_CONFIG)) is not None:
-        vars(config)["CACHE_DIR"] = os.path.join(_project.caches, "numba")
+        PATCH.set(config, "CACHE_DIR", os.path.join(_project.caches, "numba"))
 
 
 def _patch() -> None:
     imports = ImportHooks()
     imports.after("numba", _separate_caches)
-    sys.meta_path.insert(0, imports)
-    sys.path_hooks.insert(0, _PinnedFinder)
-    pkgutil.iter_importer_modules.register(_PinnedFinder, _PinnedFinder.iter_modules)  # type: ignore[attr-defined]
-    io.open_code = _io.open_code = _open_stored
-    SourceFileLoader.get_code = _stored_code  # type: ignore[method-assign, assignment]
-    linecache.updatecache = _stored_lines
-    multiprocessing.spawn.get_preparation_data = lambda name: {**_preparation_data(name), "orch_code": _project}
+    imports.install()
+    PATCH.prepend(sys, "path_hooks", _PinnedFinder)
+    PATCH.hook(pkgutil.iter_importer_modules.register, _PinnedFinder, _PinnedFinder.iter_modules)  # type: ignore[attr-defined]
+    for module in (io, _io):
+        PATCH.set(module, "open_code", _open_stored)
+    PATCH.set(SourceFileLoader, "get_code", _stored_code)
+    PATCH.set(linecache, "updatecache", _stored_lines)
+    PATCH.wrap(multiprocessing.spawn, "get_preparation_data", lambda get, name: {**get(name), "orch_code": _project})
     # The default hooks are written in C, and read source lines from the disk.
     if sys.excepthook is sys.__excepthook__:
-        sys.excepthook = traceback.print_exception
+        PATCH.set(sys, "excepthook", traceback.print_exception)
     if threading.excepthook is threading.__excepthook__:
-        threading.excepthook = _print_thread_exception
+        PATCH.set(threading, "excepthook", _print_thread_exception)
 
 
 def _stored(path: object) -> bytes | None:

@@ -24,6 +24,14 @@ from typing import Any
 
 from orch_runtime.local.own_code import PREFIX, is_installed_file
 from orch_runtime.local.setup_files import LIVE, TRAINED, WRITTEN, SetupFiles, SetupOrders, differs
+from orch_runtime.patch_registry import Patch
+
+OPEN = Patch(
+    "{builtins,io}.open",
+    reason="Until training begins, reads configuration files as the job first read them.",
+    off="--pin code",
+)
+AUDIT = Patch("sys.addaudithook", reason="Exempts the files that the job writes from pinning.", off="--pin none")
 
 AMBIGUOUS = (".json", ".txt")  # scripts also keep their progress in such files
 SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".json5", ".jsonnet", ".py", *AMBIGUOUS)
@@ -146,8 +154,12 @@ def install(orders: SetupOrders, root: str, args: Sequence[str]) -> None:
     with suppress(OSError):  # reported for each file
         folder.mkdir(mode=0o700, exist_ok=True)
     _reads = PinnedReads(SetupFiles(folder), orders, root, args)
-    builtins.open = io.open = _PinnedOpen(builtins.open)
-    sys.addaudithook(_audit)
+    AUDIT.hook(sys.addaudithook, _audit)
+    if orders.only_modules:
+        return
+    pinned_open = _PinnedOpen(builtins.open)
+    for module in (builtins, io):
+        OPEN.set(module, "open", pinned_open)
 
 
 def end_setup() -> None:

@@ -12,6 +12,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.utils.data.{DistributedSampler.__init__,DataLoader.__iter__,DataLoader.__len__}",
+    "torch.utils.data.dataloader._BaseDataLoaderIter.__next__",
+    "datasets.{distributed.split_dataset_by_node,Dataset.shard,IterableDataset.shard}",
+    reason="Makes code that splits data by rank see rank 0 of 1, because orch divides the batches itself.",
+    off="--no-integrations",
+)
+
 VARIABLES = ("RANK", "LOCAL_RANK")
 SPLITTERS = (  # the module, the function in it, and the function's parameters for the rank and the world size
     ("torch.utils.data.distributed", "DistributedSampler.__init__", "rank", "num_replicas"),
@@ -53,7 +63,7 @@ def _patch(module: str, path: str, wrap: Callable[[Function], Function]) -> None
     if kind:
         owner = getattr(owner, kind, None)
     if hasattr(owner, name):  # many projects have a package `datasets` of their own
-        setattr(owner, name, wrap(getattr(owner, name)))
+        PATCH.set(owner, name, wrap(getattr(owner, name)))
 
 
 def _with_rank_zero(function: Function, *, rank: str, size: str) -> Function:

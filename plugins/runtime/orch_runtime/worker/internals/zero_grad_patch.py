@@ -5,6 +5,14 @@ import weakref
 from collections.abc import Sequence
 from typing import Any, Protocol
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.{nn.Module,optim.Optimizer}.zero_grad",
+    reason="Refuses a call that would silently drop a prepared model's gradients. A subclass's own method is wrapped"
+    " too.",
+)
+
 
 class Watcher(Protocol):
     """The manager of the gradients of a job's prepared objects."""
@@ -39,7 +47,7 @@ def watch(obj: object, watcher: Watcher) -> None:
         return method(self, *args, **kwargs)
 
     zero_grad.is_guarded = True  # type: ignore[attr-defined]
-    owner.zero_grad = zero_grad
+    PATCH.set(owner, "zero_grad", zero_grad)
 
 
 def prepared_buffers() -> list[Any]:

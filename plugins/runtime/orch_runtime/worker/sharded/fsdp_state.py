@@ -6,6 +6,13 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.distributed.fsdp._fully_shard._fsdp_param_group.foreach_reduce",
+    reason="With a sharded model, weights each process's gradients before FSDP averages them.",
+)
+
 
 def managed(modules: Iterable[nn.Module]) -> list[Any]:
     """Return those of `modules` to which ``fully_shard`` has been applied."""
@@ -31,7 +38,7 @@ def around_reductions(change: Callable[[list[Tensor]], None], queued: Callable[[
     """
     for name, module in [*sys.modules.items()]:
         if name.startswith("torch.distributed.") and name.endswith("._fsdp_param_group"):
-            vars(module)["foreach_reduce"] = _between(change, module.foreach_reduce, queued)
+            PATCH.set(module, "foreach_reduce", _between(change, module.foreach_reduce, queued))
 
 
 def _between(

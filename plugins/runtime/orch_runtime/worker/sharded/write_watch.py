@@ -17,8 +17,16 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import LoopError
+from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.internals.distributed_patches import TORCH, Function, replace
 from orch_runtime.worker.internals.torch_private import is_alias
+
+PATCH = Patch(
+    "torch.distributed.tensor.DTensor.{mul_,div_,__imul__,__itruediv__,zero_,fill_,copy_,normal_,uniform_,data}",
+    "torch.distributed.tensor.DTensor._op_dispatcher.redistribute_local_args",
+    "torch.{_foreach_mul_,_foreach_div_}",
+    reason="After run.mesh(), passes on or refuses writes to sharded tensors that PyTorch would lose.",
+)
 
 SCALING = ("mul_", "div_", "__imul__", "__itruediv__")
 INITIALIZING = ("zero_", "fill_", "copy_", "normal_", "uniform_")
@@ -69,13 +77,13 @@ class WriteWatch:
     def install(self) -> None:
         from torch.distributed.tensor import DTensor
 
-        replace(DTensor._op_dispatcher, "redistribute_local_args", self._noting_copies)
+        replace(PATCH, DTensor._op_dispatcher, "redistribute_local_args", self._noting_copies)
         for owner, names in ((DTensor, SCALING), (torch, ("_foreach_mul_", "_foreach_div_"))):
             for name in names:
-                replace(owner, name, self._noting_factors)
+                replace(PATCH, owner, name, self._noting_factors)
         for name in INITIALIZING:
-            replace(DTensor, name, self._writing_back)
-        DTensor.data = property(Tensor.data.__get__, _assign_data)  # type: ignore[attr-defined]
+            replace(PATCH, DTensor, name, self._writing_back)
+        PATCH.set(DTensor, "data", property(Tensor.data.__get__, _assign_data))  # type: ignore[attr-defined]
 
     def check(self) -> None:
         """Raise LoopError if the script has written to a copy. Free the copies of which no view is left."""

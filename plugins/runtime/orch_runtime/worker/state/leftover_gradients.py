@@ -22,6 +22,13 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "torch.Tensor.grad.__class__",
+    reason="Notices whether the script uses the previous step's gradients, which are otherwise not saved.",
+)
+
 CLEARED, USED = "cleared", "used"  # in this order of precedence
 MISSED = "the script has used gradients of an earlier step that were left out of the state from which it continued"
 
@@ -48,9 +55,8 @@ class LeftoverGradients:
         self._watched = [(at, grad) for at, one in enumerate(self._parameters) if (grad := one.grad) is not None]
         for _, grad in self._watched:
             if not isinstance(grad, _Watched):
-                grad.__class__ = self._classes.get((type(grad), are_stand_ins)) or self._subclass(
-                    type(grad), are_stand_ins
-                )
+                watched = self._classes.get((type(grad), are_stand_ins)) or self._subclass(type(grad), are_stand_ins)
+                PATCH.set(grad, "__class__", watched)
 
     def adopt(self, habit: str, *, are_stand_ins: bool) -> None:
         """Continue from a state that was just installed. `are_stand_ins`: `.grad` stands in for omitted gradients."""
