@@ -11,11 +11,16 @@ test, which may kill the process or stop the job at that point.
 import json
 import os
 import socket
+import sys
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 SAMPLES = 48
+
+# orch would search the modules of the warm template as the script's own code.
+for _name in [name for name in sys.modules if name.startswith("tests.support")]:
+    del sys.modules[_name]
 
 
 def tracer() -> torch.nn.Parameter:
