@@ -20,8 +20,8 @@ from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
 from orch_adapters.job_setup import install_setup
-from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here, settle
-from orch_adapters.job_setup.folders import claim_folder
+from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
+from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle
 from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
@@ -53,6 +53,7 @@ __all__ = [
     "Snapshot",
     "Training",
     "as_data_loader",
+    "avoid_own_checkpoint",
     "checksum_share",
     "claim_folder",
     "continues_experiment",

@@ -54,6 +54,8 @@ def from_main(value: T) -> T:
     """
     marker = _await_marker()
     if marker is not None and marker.exists():
+        if adapter_session().is_main:
+            adapter_session().outputs.note_barrier()
         stored = bytearray(marker.read_bytes())
         return cast(T, decode(torch.frombuffer(stored, dtype=torch.uint8))["value"]) if stored else value
     if marker is not None and adapter_session().is_main:
@@ -63,6 +65,7 @@ def from_main(value: T) -> T:
 
 def _mark(marker: Path, content: bytes) -> None:
     """Write the main worker's file. On a full disk the others do without it, as on a host that cannot see it."""
+    adapter_session().outputs.note_barrier()
     try:
         marker.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(marker, content)
@@ -79,6 +82,7 @@ def _await_marker() -> Path | None:
     marker = session.folder / "main-first" / f"{session.started_at}-{_place(sys._getframe())}"
     if session.is_main:
         return marker
+    session.outputs.note_barrier()
     session.report_activity("waiting for the main worker")
     while session.main_prepares and not marker.exists():
         time.sleep(POLL_S)

@@ -35,6 +35,7 @@ from orch_adapters.script_variables import Path, ScriptObjects, is_own, scopes_o
 from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
+from orch_adapters.world_size import check_splits
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.training import Batch, Carried, Run, adapter_session, current
 
@@ -214,6 +215,7 @@ class Training:
         """Begin a step of `loader`, and return a snapshot of the script's objects at its start."""
         self._loader, self._graphs = loader, set()
         self._opened += 1
+        check_splits()
         if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
             # The others wait, and know no step's duration yet.
             self.session.report_activity("trial: an undivided step", in_trial=True)
@@ -222,11 +224,11 @@ class Training:
 
     def report_arrival(self, *, is_end: bool = False) -> None:
         """Warn about variables that a newly loaded state could not restore, and complete the main worker's duties."""
-        self.state.report_losses(lambda text: self.warn(text, on_any_worker=True))
-        if self.run.is_main:
-            self.reports.catch_up()
-            self.main_statements.catch_up(self.warn, is_end=is_end and not self.is_stopped)
-            self.main_statements.pass_step()
+        self.state.report_losses(self.session.warn)
+        self.session.outputs.advance()
+        self.reports.catch_up()
+        self.main_statements.catch_up(self.warn, is_end=is_end and not self.is_stopped)
+        self.main_statements.pass_step()
 
     def close_step(self) -> None:
         """Release the snapshot of the step's start and drop delivered tracker reports, after the gradient exchange."""
@@ -346,7 +348,7 @@ class Training:
 
     def _without_unsendable(self, results: dict[str, Any]) -> dict[str, Any]:
         for name in [name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE]:
-            self.warn(
+            self.session.warn(
                 f"{name} cannot be sent to other workers, so it is missing or covers only a part of the batch: keep it "
                 f"to numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
             )
@@ -392,7 +394,7 @@ class Training:
         return lambda parts: merge_rules.merge(parts, known, fallback, self._doubt)
 
     def _doubt(self, name: str) -> None:
-        self.warn(
+        self.session.warn(
             f"{name} was computed on parts of a batch, and orch could not verify how they combine, so it may differ "
             f"from that of {'torchrun' if self.ranks else 'plain Python'}: --shards 1 keeps batches whole"
         )
@@ -478,7 +480,7 @@ class Training:
             return
         division = before.division(len(self.sizes), self.run.shards)
         if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, division)):
-            self.warn(
+            self.session.warn(
                 f"step {self.run.step} shows that {refuted} of earlier steps may differ from plain Python's, because "
                 f"their batches were divided. From here on orch divides them as this step allows"
             )

@@ -2,7 +2,8 @@
 
 Scripts derive batch sizes, schedules and learning rates from it. If they also chose their data by it, each worker would
 hold only one rank's rows, although it must be able to compute any rank's batch. So a call of a library's function
-that splits data gets a world of one, and any other computation with the rank is refused.
+that splits data gets a world of one, and any other computation with the rank is refused. Such a call is recognized in
+the source, so `check_splits` verifies before the next step that it has reached the library.
 """
 
 import ast
@@ -11,6 +12,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable
+from itertools import islice
 from types import FrameType
 from typing import Any
 
@@ -21,14 +23,26 @@ from orch_adapters.main_worker import sites
 from orch_adapters.script_variables import is_own_module
 from orch_adapters.variable_liveness import parsed
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_runtime.api.training import adapter_session
+from orch_runtime.api.patches import Patch
+from orch_runtime.api.training import adapter_session, splits_made
 
+PATCH = Patch(
+    "accelerate.{Accelerator,PartialState,state.AcceleratorState}.num_processes",
+    "transformers.TrainingArguments.world_size",
+    "lightning.pytorch.Trainer.{world_size,num_nodes,num_devices}",
+    reason="Shows a script for several devices the number of processes that the job stands for.",
+    off="--no-integrations",
+)
 SPLITTERS = ("DistributedSampler", "split_dataset_by_node", "shard")  # see the runtime's `split_by_rank`
 RANKS = ("global_rank", "process_index", "node_rank", "local_rank", "local_process_index", "RANK", "LOCAL_RANK")
 DATA = ("Dataset", "dataset", "DataLoader", "Sampler")
 HARMLESS = re.compile(
     r"seed|device|^log|print|tqdm|info|warn|debug|save|write|dump|handler|^(to|cuda|from_pretrained)$", re.IGNORECASE
 )  # in the name of a call or of a variable
+
+Position = tuple[int | None, int | None]  # a line and a column
+
+_expected_splits: dict[str, tuple[int, int]] = {}  # by place: the earlier splits, and the real world size
 
 
 def show_world_size(owner: type, name: str, size_of: Callable[[Any], int] = lambda _: _ranks()) -> None:
@@ -47,22 +61,45 @@ def show_world_size(owner: type, name: str, size_of: Callable[[Any], int] = lamb
                 return world_size_for(frame, size)
         return getter(instance)
 
-    setattr(owner, name, property(read, plain.fset))
+    PATCH.set(owner, name, property(read, plain.fset))
 
 
 def world_size_for(frame: FrameType, size: int) -> int:
     """Return the world size for the script's code in `frame`. Raises NeedsTorchrun if that may split data itself."""
-    if any(frame.f_lineno in lines for lines in _uses(frame.f_code.co_filename)[0]):
-        return 1
+    _, line, _, column = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
+    place = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    match _uses(frame.f_code.co_filename)[0].get((line, column)):
+        case ast.Call():
+            _expected_splits.setdefault(place, (splits_made(), size))
+            return 1
+        case ast.If():
+            adapter_session().warn(
+                f"the test in {place} sees one process instead of {size}, because there is no process group for the "
+                f"code that it guards: if that code does more than combine the ranks' values, use `orch torchrun`"
+            )
+            return 1
     if not (place := _computation_with_rank(frame.f_code.co_filename, len(sys.modules))):
         return size
     if adapter_session().has_ended:
+        adapter_session().warn(f"after training the script sees one process instead of {size}, because of {place}")
         return 1  # so the main worker takes all data, and no training is thrown away
     raise NeedsTorchrun(
         f"the script reads the world size, and computes with the rank in {place}, so it may choose its data by rank, "
         "while each of orch's workers needs all data: leave the splitting out",
         size,
     )
+
+
+def check_splits() -> None:
+    """Raise NeedsTorchrun if a call has got a world of one, and has not passed it to a library's function."""
+    while _expected_splits:
+        place, (before, size) = _expected_splits.popitem()
+        if splits_made() == before:
+            raise NeedsTorchrun(
+                f"the call in {place} gets the world size, and may choose data by rank, while each of orch's workers "
+                "needs all data: leave the splitting out",
+                size,
+            )
 
 
 @functools.cache
@@ -77,10 +114,13 @@ def _ranks() -> int:
 
 
 @functools.cache
-def _uses(path: str) -> tuple[list[range], list[int]]:
-    """Return the lines of a file that must see a world of one, and those on which it computes with a rank."""
+def _uses(path: str) -> tuple[dict[Position, ast.AST], list[int]]:
+    """Return the reads in a file that must see a world of one, and the lines on which it computes with a rank.
+
+    A read is given by its end, and comes with the call or the `if` statement that it is part of.
+    """
     tree = parsed(path) or ast.Pass()
-    alone: list[range] = []
+    alone: dict[Position, ast.AST] = {}
     computing: list[int] = []
     copies = [node for node in ast.walk(tree) if isinstance(node, ast.Assign) and _is_rank(node.value)]
     aliases = {sites.name_of(target) for node in copies for target in node.targets} - {""}
@@ -92,10 +132,10 @@ def _uses(path: str) -> tuple[list[range], list[int]]:
         children = [*ast.iter_child_nodes(node)]
         match node:
             case ast.Call(function) if sites.name_of(function) in SPLITTERS and _reads_size(node):
-                alone.append(sites.lines_of(node))
+                alone.update(dict.fromkeys(_attribute_ends(node), node))
                 return
             case ast.If(test, body) if _reads_size(test) and sites.names_in(body) & {"dist", "distributed"}:
-                alone.append(sites.lines_of(test))  # there is no process group
+                alone.update(dict.fromkeys(_attribute_ends(test), node))  # there is no process group
             case ast.Call(name) | ast.Assign([name]) if HARMLESS.search(sites.name_of(name)):
                 children = children if isinstance(node, ast.Assign) and _reads_size(node) else []
             case ast.If() | ast.IfExp() | ast.UnaryOp() | ast.BoolOp() | ast.Compare() if not _is_modulo(node):
@@ -109,6 +149,10 @@ def _uses(path: str) -> tuple[list[range], list[int]]:
 
     visit(tree)
     return alone, computing
+
+
+def _attribute_ends(node: ast.AST) -> list[Position]:
+    return [(one.end_lineno, one.end_col_offset) for one in ast.walk(node) if isinstance(one, ast.Attribute)]
 
 
 def _is_rank(node: ast.AST) -> bool:

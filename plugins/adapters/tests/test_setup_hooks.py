@@ -1,7 +1,5 @@
 """Tests of the rule by which a set-up hook counts as complete, while other threads open and close files."""
 
-import builtins
-import io
 import logging
 import os
 from concurrent.futures import ThreadPoolExecutor
@@ -12,24 +10,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from orch_adapters.job_setup import hooks, log_files
+from orch_adapters.job_setup import hooks
 
 
 @pytest.fixture
 def may_be_skipped(monkeypatch, tmp_path):
     """Return a function that runs a hook on the main worker, and tells whether the journal lists it as complete."""
-    journal = SimpleNamespace(hooks=[], write=lambda: None)
+    journal = SimpleNamespace(hook_files={}, write=lambda: None)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(hooks, "session_in_setup", lambda: SimpleNamespace(is_main=True))
     monkeypatch.setattr(hooks, "journal_of", lambda _: journal)
-    monkeypatch.setattr(log_files, "session_in_setup", lambda: None)
-    for module in (io, builtins):
-        monkeypatch.setattr(module, "open", module.open)  # so that it is restored
-    log_files.install()
+    monkeypatch.setattr(hooks, "name_here", str)
 
     def run(hook):
         hooks.run_hook(nullcontext, hook)
-        return bool(journal.hooks)
+        return bool(journal.hook_files)
 
     return run
 
@@ -111,9 +106,21 @@ def test_a_hook_runs_again_although_its_file_was_open_at_its_start(may_be_skippe
     assert not may_be_skipped(hook)
 
 
-def test_a_hook_that_closes_its_file_is_complete_although_another_thread_opens_it(may_be_skipped, files):
+def test_a_hook_runs_again_if_another_thread_keeps_its_file_open(may_be_skipped, files):
     def hook():
         Path("events").write_text("header")
         files.enter_context(in_other_thread(open, "events", "ab"))
 
+    assert not may_be_skipped(hook)
+
+
+def test_a_complete_hook_runs_again_only_if_its_file_is_gone(may_be_skipped):
+    def hook():
+        Path("started").write_text("yes")
+
+    skips = []
     assert may_be_skipped(hook)
+    hooks.run_hook(lambda: nullcontext(skips.append("with the file")), hook)
+    os.remove("started")
+    hooks.run_hook(lambda: nullcontext(skips.append("without it")), hook)
+    assert skips == ["with the file"]

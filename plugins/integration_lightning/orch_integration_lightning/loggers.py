@@ -7,6 +7,15 @@ import os
 from typing import Any
 
 import orch_adapters
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "lightning.pytorch.loggers.{CSVLogger,TensorBoardLogger}.{__init__,_get_next_version}",
+    "lightning.pytorch.loggers.{MLFlowLogger.__init__,csv_logs.ExperimentWriter._check_log_dir_exists}",
+    "lightning.fabric.loggers.TensorBoardLogger.log_hyperparams",
+    reason="Gives all workers one folder for each logger, and lets a new main worker continue its files.",
+    off="--no-integrations",
+)
 
 
 def adopt(framework: str) -> None:
@@ -15,13 +24,10 @@ def adopt(framework: str) -> None:
     for kind in (loggers.CSVLogger, loggers.TensorBoardLogger):
         _decide_folder(kind)
     # MLflow's local stores fail if two processes create them at once.
-    loggers.MLFlowLogger.__init__ = orch_adapters.main_first()(loggers.MLFlowLogger.__init__)
+    PATCH.set(loggers.MLFlowLogger, "__init__", orch_adapters.main_first()(loggers.MLFlowLogger.__init__))
     _continue_file(loggers.csv_logs.ExperimentWriter)
     base = next(one for one in loggers.TensorBoardLogger.__mro__[1:] if one.__name__ == "TensorBoardLogger")
-    plain = base.log_hyperparams
-    base.log_hyperparams = lambda *args, **options: orch_adapters.once_in_setup(
-        "hyperparameters", lambda: plain(*args, **options)
-    )
+    PATCH.wrap(base, "log_hyperparams", _log_once)
 
 
 def flush(logger: Any) -> None:
@@ -33,6 +39,10 @@ def flush(logger: Any) -> None:
         logger.save()
 
 
+def _log_once(original: Any, *args: Any, **options: Any) -> None:
+    orch_adapters.once_in_setup("hyperparameters", lambda: original(*args, **options))
+
+
 def _decide_folder(kind: Any) -> None:
     plain_init, plain_next = kind.__init__, kind._get_next_version
 
@@ -40,12 +50,13 @@ def _decide_folder(kind: Any) -> None:
     def make(self: Any, *args: Any, **options: Any) -> None:
         plain_init(self, *args, **options)
         orch_adapters.settle(self, "_root_dir", "_save_dir", "_name", "_version")
+        orch_adapters.claim_folder(self.save_dir)
         self._orch_name = orch_adapters.name_here(
             f"version of {kind.__name__} in {os.path.relpath(self.root_dir or '.')}"
         )
 
-    kind.__init__ = make
-    kind._get_next_version = lambda self: orch_adapters.decide(self._orch_name, plain_next(self))
+    PATCH.set(kind, "__init__", make)
+    PATCH.set(kind, "_get_next_version", lambda self: orch_adapters.decide(self._orch_name, plain_next(self)))
 
 
 def _continue_file(writer: Any) -> None:
@@ -58,4 +69,4 @@ def _continue_file(writer: Any) -> None:
             with self._fs.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
 
-    writer._check_log_dir_exists = prepare
+    PATCH.set(writer, "_check_log_dir_exists", prepare)

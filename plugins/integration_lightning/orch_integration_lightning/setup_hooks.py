@@ -7,7 +7,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import orch_adapters
+from orch_runtime.api.patches import Patch
 
+PATCH = Patch(
+    "lightning.pytorch.{Callback,LightningModule}.{setup,on_fit_start,on_train_start}",
+    reason="Keeps a new main worker from repeating the main-only part of the script's completed set-up hooks.",
+    off="--no-integrations",
+)
 HOOKS = ("setup", "on_fit_start", "on_train_start")
 
 
@@ -18,7 +24,7 @@ def adopt(trainer: Any, framework: str) -> None:
             hook = getattr(kind, name)
             is_wanted = orch_adapters.is_own_module(hook.__module__) or hook.__module__ == f"{framework}.cli"
             if is_wanted and not hasattr(hook, "_is_adopted"):
-                setattr(kind, name, _wrapped(hook, framework))
+                PATCH.set(kind, name, _wrapped(hook, framework))
 
 
 def _wrapped(hook: Callable[..., Any], framework: str) -> Callable[..., Any]:

@@ -6,6 +6,13 @@ from functools import partial
 from typing import Any
 
 from orch_core import Run
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "lightning.pytorch.callbacks.ModelCheckpoint.file_exists",
+    reason="Lets any living worker answer whether a checkpoint's name is taken.",
+    off="--no-integrations",
+)
 
 
 class Files:
@@ -22,7 +29,7 @@ class Files:
         self._callbacks = [callback for callback in callbacks if hasattr(callback, "dirpath")]
         self._agreed = not self._callbacks
         for callback in self._callbacks:  # Lightning's own method asks the main worker, which may be dead
-            callback.file_exists = partial(self._exists, callback)
+            PATCH.set(callback, "file_exists", partial(self._exists, callback))
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.

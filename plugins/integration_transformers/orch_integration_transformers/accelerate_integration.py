@@ -188,6 +188,8 @@ class OnOrch(CountsRanks, Accelerator):
 
     def load_state(self, *args: Any, **options: Any) -> None:
         """Load an Accelerate checkpoint. If the job has already made steps, orch's own state replaces it later."""
+        automatic = self.project_configuration.automatic_checkpoint_naming and Path(self.project_dir, "checkpoints")
+        orch_adapters.avoid_own_checkpoint(next(iter(args), None) or options.get("input_dir") or automatic)
         self.loops.was_loaded = True
         if self.run.step and self.loops.training is None:
             say(self.run, f"training continues from orch's own state of step {self.run.step}, not from load_state()")

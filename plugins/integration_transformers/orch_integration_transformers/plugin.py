@@ -6,6 +6,18 @@ from collections.abc import Callable
 from typing import Any
 
 from orch_core.hookspecs import hookimpl
+from orch_runtime.api.patches import Patch
+
+LOG_FOLDER = Patch(
+    "transformers.integrations.integration_utils.default_logdir",
+    reason="Gives a new main worker the job's TensorBoard folder.",
+    off="--no-integrations",
+)
+CACHES = Patch(
+    "trl.{DPOTrainer,KTOTrainer}._precompute_ref_logps",
+    reason="Lets every worker write its own cache of a reference model's log-probabilities.",
+    off="--no-integrations",
+)
 
 
 @hookimpl
@@ -60,9 +72,8 @@ def _keep_log_folder() -> None:
     """Decide TensorBoard's folder once. Its name has the time and the host."""
     from orch_adapters import decide
 
-    module: Any = sys.modules["transformers.integrations.integration_utils"]
-    plain = module.default_logdir
-    module.default_logdir = lambda: decide("TensorBoard's folder", plain())
+    module = sys.modules["transformers.integrations.integration_utils"]
+    LOG_FOLDER.wrap(module, "default_logdir", lambda original: decide("TensorBoard's folder", original()))
 
 
 @functools.cache
@@ -75,4 +86,4 @@ def _keep_own_caches(module: str, name: str) -> None:
 
     kind = getattr(sys.modules.get(module), name, None)
     if kind is not None and hasattr(kind, "_precompute_ref_logps"):
-        kind._precompute_ref_logps = process_identity.as_main()(kind._precompute_ref_logps)
+        CACHES.set(kind, "_precompute_ref_logps", process_identity.as_main()(kind._precompute_ref_logps))

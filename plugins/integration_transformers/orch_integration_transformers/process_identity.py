@@ -17,7 +17,17 @@ from accelerate.state import AcceleratorState, PartialState, do_nothing
 from torch import Tensor
 
 from orch_adapters import from_main, is_repeating, main_first, show_world_size, wait_for_main, watch
+from orch_runtime.api.patches import Patch
 
+PATCH = Patch(
+    "accelerate.PartialState.{__init__,is_local_main_process,num_processes}",
+    "accelerate.PartialState.{wait_for_everyone,main_process_first,local_main_process_first}",
+    "accelerate.PartialState.{on_main_process,on_local_main_process,on_last_process,on_process,on_local_process}",
+    "accelerate.state.AcceleratorState.num_processes",
+    "accelerate.utils.{set_seed,broadcast,broadcast_object_list}",
+    reason="Makes a worker one process with its own index, which waits for the main worker without a process group.",
+    off="--no-integrations",
+)
 HIDDEN = "LOCAL_RANK"
 INDEX = "process_index"
 DECORATORS = ("on_main_process", "on_local_main_process", "on_last_process", "on_process", "on_local_process")
@@ -45,17 +55,18 @@ def stand_alone() -> None:
                 process_index=int(os.environ.get("RANK", "0")), local_process_index=int(rank or "0")
             )
 
-    PartialState.__init__ = make
-    PartialState.is_local_main_process = PartialState.is_main_process
-    PartialState.wait_for_everyone = lambda self: wait_for_main()
-    PartialState.main_process_first = PartialState.local_main_process_first = lambda self: main_first()
+    PATCH.set(PartialState, "__init__", make)
+    PATCH.set(PartialState, "is_local_main_process", PartialState.is_main_process)
+    PATCH.set(PartialState, "wait_for_everyone", lambda self: wait_for_main())
+    for name in ("main_process_first", "local_main_process_first"):
+        PATCH.set(PartialState, name, lambda self: main_first())
     watch(PartialState, "is_main_process", "is_local_main_process")
-    PartialState.num_processes = property(lambda self: 1, lambda self, count: vars(self).update(num_processes=count))
-    AcceleratorState.num_processes = PartialState.num_processes
+    one = property(lambda self: 1, lambda self, count: vars(self).update(num_processes=count))
     for kind in (PartialState, AcceleratorState):
+        PATCH.set(kind, "num_processes", one)
         show_world_size(kind, "num_processes")
     for name in DECORATORS:
-        setattr(PartialState, name, _for_main(getattr(PartialState, name)))
+        PATCH.set(PartialState, name, _for_main(getattr(PartialState, name)))
     _replace("set_seed", _same_everywhere(accelerate.utils.set_seed))
     _replace("broadcast", _broadcast)
     _replace("broadcast_object_list", _broadcast_object_list)
@@ -70,7 +81,7 @@ def _replace(name: str, function: Callable[..., Any]) -> None:
     for module_name, module in [*sys.modules.items()]:
         is_internal = module_name.startswith("accelerate.") and not module_name.startswith("accelerate.utils")
         if not is_internal and getattr(module, "__dict__", {}).get(name) is plain:
-            setattr(module, name, function)
+            PATCH.set(module, name, function)
 
 
 def _broadcast(tensor: Any, from_process: int = 0) -> Any:

@@ -27,9 +27,18 @@ from orch_adapters import EarlierState, Training, say
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, trl_token_count, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
-from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
+from orch_integration_transformers.per_worker_batches import CountsRanks
 from orch_integration_transformers.steps import Placeholder, Steps, TrainLoader
 from orch_integration_transformers.trainer_state import OWN, Callbacks, Counters, History
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "transformers.Trainer.{train,is_local_process_zero,__class__}",
+    "transformers.trainer_callback.{CallbackHandler.__class__,TrainerCallback.on_train_begin}",
+    "accelerate.Accelerator.__class__",
+    reason="Runs the Trainer's loop on orch: its steps, evaluations, checkpoints and reports.",
+    off="--no-integrations",
+)
 
 #: Attributes of the Trainer that are no state of the script's, or that :mod:`.trainer_state` restores.
 IGNORED: tuple[str, ...] = (*OWN, "state", "control", "_tr_loss", "is_in_train", "current_gradient_accumulation_steps")
@@ -37,6 +46,7 @@ IGNORED += ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_co
 
 EVALUATING = ("evaluate", "evaluation_loop")  # a library's Trainer may write results there on the main process
 IDENTITY = ("is_world_process_zero", "is_local_process_zero")
+PROGRESS = ("epoch", "num_input_tokens_seen", "total_flos", "best_metric", "best_model_checkpoint")  # of its state
 
 _plain_train = Trainer.train
 
@@ -48,11 +58,11 @@ def adopt() -> None:
     def train(self: Any, *args: Any, **options: Any) -> Any:
         if isinstance(self, OnOrch):
             return _plain_train(self, *args, **options)
-        mix_in(self, OnOrch)
+        PATCH.mix_in(self, OnOrch)
         return self._train_on_orch(sys._getframe(1), *args, **options)
 
-    Trainer.train = train
-    Trainer.is_local_process_zero = Trainer.is_world_process_zero  # the local index names a device
+    PATCH.set(Trainer, "train", train)
+    PATCH.set(Trainer, "is_local_process_zero", Trainer.is_world_process_zero)  # the local index names a device
     orch_adapters.watch(Trainer, *IDENTITY)
     orch_adapters.watch(TrainerState, *IDENTITY)
 
@@ -98,6 +108,7 @@ class Job:
             inspect.unwrap(method).__code__ for method in methods if inspect.isfunction(method)
         ]
         statements.framework_objects = self._hook_arguments
+        statements.log_position, statements.at_log_position = lambda: len(trainer.state.log_history), self._logged_until
         self.training.begin(
             scopes={"": {"trainer": trainer, "callbacks": trainer.callback_handler.callbacks}},
             ignored=[("", "trainer", name) for name in IGNORED],
@@ -124,11 +135,22 @@ class Job:
             *own,
         ]
 
-    def _report(self, report: tuple[int, dict[str, Any]]) -> None:
+    @contextlib.contextmanager
+    def _logged_until(self, count: int | None) -> Iterator[None]:
+        state = self._trainer.state
+        history, state.log_history = state.log_history, state.log_history[:count]
+        try:
+            yield
+        finally:
+            state.log_history = history
+
+    def _report(self, report: tuple[Any, ...]) -> None:
         """Send a log entry that was missed while there was no main worker to the callbacks that come from libraries."""
-        trainer, (step, logs) = self._trainer, report
+        trainer, (step, logs, *more) = self._trainer, report
         state = copy.copy(trainer.state)
-        state.global_step = step
+        # Checkpoints of release 0.1.2 have only the step and the values.
+        logged, progress = more or (sum(entry["step"] <= step for entry in state.log_history), {})
+        vars(state).update(progress, global_step=step, log_history=state.log_history[:logged])
         for callback in trainer.callback_handler.callbacks:
             if not orch_adapters.is_own(type(callback)):  # the script's own have run, and their state has arrived
                 callback.on_log(trainer.args, state, trainer.control, logs=dict(logs), model=trainer.model)
@@ -193,8 +215,8 @@ class Handler(CallbackHandler):
         with contextlib.ExitStack() as undo:
             for one in self.callbacks:
                 if orch_adapters.is_own(type(one)) and "on_train_begin" not in vars(one):
-                    one.on_train_begin = functools.partial(orch_adapters.run_hook, as_other, one.on_train_begin)
-                    undo.callback(delattr, one, "on_train_begin")
+                    hook = functools.partial(orch_adapters.run_hook, as_other, one.on_train_begin)
+                    undo.enter_context(PATCH.temporarily(one, "on_train_begin", hook))
             control = super().on_train_begin(args, state, control, **options)
         self.job.begin()
         return control
@@ -208,7 +230,8 @@ class Handler(CallbackHandler):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
         given = dict(logs)  # callbacks may add and remove entries
-        with self.job.training.reports.sending((state.global_step, given), given) as is_new:
+        report = state.global_step, given, len(state.log_history), {name: getattr(state, name) for name in PROGRESS}
+        with self.job.training.reports.sending(report, given) as is_new:
             with contextlib.nullcontext() if is_new else _acting(state, is_main=False):
                 control = super().on_log(args, state, control, logs, **options)
         self.job.record(given | logs)
@@ -221,8 +244,10 @@ class Handler(CallbackHandler):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
         """Run the callbacks, after clearing the stop flag that the Trainer sets when an epoch had no batch.
 
-        An epoch has no batch if, for example, the job resumes at its end.
+        An epoch has no batch if, for example, the job resumes at its end. After a stop, the resumed job runs them.
         """
+        if self.job.training.session.is_epoch_interrupted:
+            return control
         control.should_training_stop &= self.job.loader.newest is not None
         return super().on_epoch_end(args, state, control, **options)
 
@@ -259,8 +284,8 @@ class OnOrch(Evaluates):
         )
         resume_from_checkpoint = orch_adapters.decide("resume_from_checkpoint", own)
         self._orch = job = Job(self, training, steps, continues_other=bool(resume_from_checkpoint))
-        mix_in(self.callback_handler, Handler)
-        mix_in(self.accelerator, ScalesLoss)
+        PATCH.mix_in(self.callback_handler, Handler)
+        PATCH.mix_in(self.accelerator, ScalesLoss)
         self.callback_handler.job, self.accelerator.steps = job, steps
         if not run.step:
             size = self._train_batch_size * self.args.gradient_accumulation_steps

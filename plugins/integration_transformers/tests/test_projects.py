@@ -27,13 +27,13 @@ def plain_loop(tmp_path_factory):
 def test_main_only_saves_and_logs_survive_kills_anywhere(tmp_path, plain_loop, kills):
     ended = run_project(tmp_path, LOOP, kills=kills)
     assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output[-5000:]
-    assert "may be missing" not in ended.output
+    assert ended.summary["warnings"] == []
     assert_same_files(tmp_path, plain_loop)
 
 
 @pytest.mark.parametrize("is_cold", [False, True])
 def test_a_successor_reads_the_pinned_configuration_and_continues_the_log(tmp_path, plain_loop, is_cold):
-    """Both features wrap `open`, in an order that depends on whether the framework was imported in advance."""
+    """Both features observe `open`, whether or not the framework was imported in advance."""
     (tmp_path / "target.yaml").write_text("0")
     start = {"ORCH_COLD_START": "1"} if is_cold else {}
     ended = run_project(tmp_path, LOOP, kills="w0@after-6", EDITS="1", **start)
@@ -58,14 +58,15 @@ def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path
 
 
 @pytest.mark.proves("failed set-ups")
-def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path, plain_loop):
-    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="0")
+def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path):
+    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="0", FOLDER="out/fixed")
     assert failed.code == 1
-    assert "w0.2 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
+    assert "the set-up of w0.2 has met this job's own files (OSError: the hub" in failed.output
+    assert "w0.3 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
     assert "run --resume --job live" in failed.output
-    ended = run_project(tmp_path, LOOP, options="--resume")
+    ended = run_project(tmp_path, LOOP, options="--resume", FOLDER="out/fixed")
     assert (ended.code, ended.summary["resumed_at"]) == (0, 8), ended.output[-5000:]
-    assert_same_files(tmp_path, plain_loop)
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", LOOP, FOLDER="out/fixed"))
 
 
 def test_the_wait_for_the_main_worker_has_a_limit(tmp_path):

@@ -1,27 +1,30 @@
-"""Patches by which every worker's set-up arrives at the folders, names and tracker runs of the job's first one.
+"""The settings of a framework that a job decides once: its folders, logger versions and tracker runs.
 
 The set-up is the part of the script before its training loop. New workers run it again, at another time and among the
-files that the job has written since.
+files that the job has written since. The runtime's `worker/outputs` protects those files.
 """
 
 import functools
+import time
 from collections.abc import Callable
 
-from orch_adapters.job_setup import folders, log_files, timestamps, trackers
-from orch_runtime.api.training import AdapterSession
+from orch_adapters.job_setup import folders, timestamps, trackers
+from orch_adapters.job_setup.decisions import SETUP_END
+from orch_runtime.api.training import AdapterSession, adapter_session
 
 
 @functools.cache
 def install_setup(after_import: Callable[[str, Callable[[], object]], None]) -> None:
     """Apply the patches that all frameworks share."""
+    session = adapter_session()
+    session.outputs.may_be_adapted = not session.uses_own_api
     timestamps.install()
-    folders.install()
-    log_files.install()
     after_import("mlflow.tracking.client", trackers.continue_mlflow_runs)
     after_import("wandb", trackers.continue_wandb_runs)
 
 
 def end_setup(session: AdapterSession) -> None:
     """Record that the script has reached its training loop."""
-    folders.end_setup(session)
-    log_files.end_setup()
+    session.decisions.record(SETUP_END, time.time())
+    session.outputs.declare_adapted()
+    folders.end_setup()

@@ -1,120 +1,89 @@
-"""The operations on folders of a set-up that runs among the job's own output.
+"""A framework's output folder and run name, which are the same on all workers. The script's variables never change.
 
-A folder is the job's if a framework writes its output there, or if the first set-up has created it. A later worker can
-create such a folder again, does not delete it, and sees neither the job's checkpoints in it nor that it is in use.
+If the script has chosen another name for the folder, it may still use that name for its own files. While the job runs,
+the name is therefore a symbolic link to the job's folder, unless the script has made a folder of its own there.
 """
 
-import linecache
 import os
-import re
-import shutil
 import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from contextlib import ExitStack, suppress
+from pathlib import PurePath
 from typing import Any
 
 from orch_adapters.job_setup import timestamps
-from orch_adapters.job_setup.decisions import is_script_call, name_of_path, session_in_setup
-from orch_adapters.job_setup.patching import replace_function
-from orch_adapters.script_variables import script_frames
-from orch_runtime.api.training import AdapterSession
+from orch_adapters.job_setup.decisions import SETUP_END, name_here, name_in_run, session_in_setup
+from orch_runtime.api.training import AdapterSession, FileEvent, Operation, listening
 
-WRAPS_FILE_CALLS = True  # the pinning of files skips the frames of this module when it looks for the caller
-CHECKPOINT = re.compile(r"(checkpoint|step|epoch)[-_]\d+")
-LAST_CHECKPOINT = "transformers.trainer_utils"  # the module of `get_last_checkpoint`
-OUTPUT, CREATED, SETUP_END = "output in", "created", "the end of the first set-up"  # names of decisions
-EMPTY, IN_USE = "was empty", "had files"
-MOST_CREATED = 32
-
-_created: set[str] = set()  # by this process
-_hidden_after: float | None = None
+_replaced: dict[str, str] = {}  # for each of the job's values that a setting was given, the script's own
+_until_training = ExitStack()
 
 
-def install() -> None:
-    replace_function("listdir", _listdir, os)
-    replace_function("mkdir", _mkdir, os)
-    replace_function("rmtree", _rmtree, shutil)
+def settle(owner: object, *attributes: str) -> None:
+    """Give the attributes of a framework's object that name a folder or a run the values of the first main worker."""
+    own = {name: value for name in attributes if isinstance(value := vars(owner).get(name), str | PurePath)}
+    if not own or (session := session_in_setup()) is None:
+        return
+    label, texts = type(owner).__name__, {name: _portable(value) for name, value in own.items()}
+    place = name_here(label)
+    proposal = {name: _lasting(session, f"{place} {name}", text) for name, text in texts.items()}
+    decided = session.decisions.follow_main(name_in_run(label), proposal)
+    for name, value in own.items():
+        if (text := decided.get(name, texts[name])) == texts[name]:
+            continue
+        if not any(now in texts[name] for now, _ in timestamps.formatted):
+            session.decisions.record(f"{place} {name}", text)  # it differs between processes, so a resume keeps it
+        vars(owner)[name] = type(value)(text := text.replace("\0", os.getcwd()))
+        _replaced[text] = str(value)
+        if session.is_main:
+            print(f"orch: {name.strip('_')} stays {text}, although the script now gives {value}", file=sys.stderr)
 
 
 def claim_folder(folder: Any) -> None:
     """Declare `folder` as the job's output folder, before the framework writes into it."""
-    if folder and "://" not in str(folder) and (session := session_in_setup()) is not None:
-        session.decisions.decide(
-            name_of_path(OUTPUT, folder), IN_USE if os.path.isdir(folder) and os.listdir(folder) else EMPTY
-        )
+    if not folder or "://" in str(folder) or (session := session_in_setup()) is None:
+        return
+    session.outputs.declare_folder(str(folder), session.decisions.get(SETUP_END))
+    if (own := _replaced.get(str(folder))) is None:
+        return
+    target, name = os.path.realpath(folder), os.path.abspath(own)
+
+    def link(event: FileEvent | None = None) -> None:
+        """Create the link when the framework would have created the script's folder."""
+        if event is None or (event.operation is Operation.MAKE_FOLDER and f"{event.path}/".startswith(f"{target}/")):
+            if session.is_main and timestamps.as_in_first_run(own) == str(folder):  # it is no private temporary folder
+                with suppress(OSError):
+                    os.rmdir(name)
+            session.outputs.link_folder(name, target)
+
+    _until_training.callback(link)
+    _until_training.enter_context(listening(link))
 
 
-def end_setup(session: AdapterSession) -> None:
-    session.decisions.record(SETUP_END, time.time())
+def end_setup() -> None:
+    _until_training.close()
 
 
-@contextmanager
-def without_checkpoints_after(moment: float) -> Iterator[None]:
-    """Hide newer checkpoints from the script, which would count an interrupted one and delete a good one for it."""
-    global _hidden_after
-    _hidden_after = moment
-    try:
-        yield
-    finally:
-        _hidden_after = None
+def avoid_own_checkpoint(path: Any) -> None:
+    """Restart the set-up with the job's output hidden, if the script is about to resume from this job's `path`.
+
+    The script would skip the batches before that checkpoint, although it continues from orch's later state.
+    """
+    session = session_in_setup()
+    if path and session is not None and session.decisions.get(SETUP_END) and session.outputs.is_output(str(path)):
+        session.outputs.retry_setup(f"it would resume from {path}")
 
 
-def _listdir(plain: Callable[..., list[Any]], path: Any = ".") -> list[Any]:
-    names, moment = plain(path), _hidden_after
-    if not is_script_call(path, LAST_CHECKPOINT):
-        return names
-    if (session := session_in_setup()) is not None:
-        is_trainers = sys._getframe(1).f_globals["__name__"] == LAST_CHECKPOINT
-        if session.decisions.get(name_of_path(OUTPUT, path)) == EMPTY and (is_trainers or _is_condition()):
-            return []
-        if not is_trainers and _is_jobs(session, path):  # the Trainer may have deleted its first checkpoint
-            moment = session.decisions.get(SETUP_END)
-    return names if moment is None else [name for name in names if not _is_checkpoint_after(Path(path, name), moment)]
+def _lasting(session: AdapterSession, name: str, text: str) -> str:
+    """Return the value of the job's earlier runs, if the script chooses another one at each start.
+
+    Any other value that changes at a resume has been changed by the user.
+    """
+    if not session.is_main:
+        return text
+    return session.decisions.get(name) or timestamps.as_in_first_run(text)
 
 
-def _is_condition() -> bool:
-    """Return whether the script's present line only tests a listing."""
-    lines = (linecache.getline(one.f_code.co_filename, one.f_lineno) for one in script_frames(sys._getframe()))
-    return re.match(r"\s*(if|elif|and|or|assert)\b(?!.* in )", next(lines, "")) is not None
-
-
-def _is_checkpoint_after(path: Path, moment: float) -> bool:
-    try:
-        return CHECKPOINT.fullmatch(path.name) is not None and path.stat().st_mtime > moment
-    except FileNotFoundError:
-        return True
-
-
-def _mkdir(plain: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
-    if not is_script_call(path) or (session := session_in_setup()) is None:
-        return plain(path, *args, **options)
-    name = name_of_path(CREATED, path)
-    has_time = any(len(text) >= 6 and text in os.fspath(path) for text in timestamps.decided)
-    if has_time and len(_created) < MOST_CREATED:  # all workers have the same time, and may come here at once
-        session.decisions.decide(name, not os.path.lexists(path))
-    try:
-        plain(path, *args, **options)
-    except FileExistsError:
-        if name in _created or not ((has_time or session.is_late) and session.decisions.get(name)):
-            raise
-    else:
-        _created.add(name)
-        if len(_created) <= MOST_CREATED and not session.step:
-            session.decisions.record(name, True)
-    return None
-
-
-def _rmtree(plain: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
-    session = session_in_setup() if is_script_call(path) and name_of_path(CREATED, path) not in _created else None
-    if session is not None and session.is_late and session.decisions.get(SETUP_END):
-        folder = Path(path).absolute()
-        if any(_is_jobs(session, one) for one in (folder, *folder.glob("*/"), *folder.glob("*/*/"))):
-            print(f"orch: {path} has the job's output, so this worker does not delete it", file=sys.stderr)
-            return
-    plain(path, *args, **options)
-
-
-def _is_jobs(session: AdapterSession, path: Any) -> bool:
-    return any(session.decisions.get(name_of_path(kind, path)) for kind in (OUTPUT, CREATED))
+def _portable(path: Any) -> str:
+    """Return a path with a NUL in place of the working directory, which may differ between hosts."""
+    text, here = str(path), os.getcwd()
+    return f"\0{text[len(here) :]}" if f"{text}/".startswith(f"{here}/") else text

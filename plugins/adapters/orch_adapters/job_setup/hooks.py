@@ -1,10 +1,12 @@
 """The frameworks' set-up hooks on a new main worker, which must not repeat what its predecessor has written there.
 
-A hook that has completed runs as on any other worker. The exception is a hook that has left something in its process,
-such as an open writer, because the successor needs that, too.
+A hook that has completed in this run, and whose files still exist, runs as on any other worker. The exception is a hook
+that has left something in its process, such as an open writer, because the successor needs that, too.
 """
 
 import inspect
+import os
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import islice
@@ -14,13 +16,14 @@ from torch.utils.hooks import RemovableHandle
 
 from orch_adapters.job_setup import trackers
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
-from orch_adapters.job_setup.open_files import OpenFileWatch
 from orch_adapters.main_worker.journal import journal_of
 from orch_adapters.script_variables import is_own
+from orch_runtime.api.training import FileEvent, Operation, listening, open_for_writing
 
 T = TypeVar("T")
 
 MOST_ITEMS = 1000
+MOST_FILES = 8  # of one hook, in the journal
 IGNORED = ("__builtins__", "already_saved", "__warningregistry__")
 
 AsOther = Callable[[], AbstractContextManager[object]]
@@ -32,15 +35,19 @@ def run_hook(as_other: AsOther, hook: Callable[..., T], *args: Any, **options: A
         return hook(*args, **options)
     journal, name = journal_of(session), name_here(hook.__qualname__)
     owners = [getattr(hook, "__self__", None), *args, *options.values()]
-    if name in journal.hooks:
+    if name in journal.hook_files and all(map(os.path.lexists, journal.hook_files[name])):
         with as_other():
             return hook(*args, **options)
-    before = _state(hook, owners)
-    with OpenFileWatch() as watch:
+    before, thread, written = _state(hook, owners), threading.get_ident(), set[str]()
+
+    def note(event: FileEvent) -> None:
+        if event.operation is not Operation.READ and threading.get_ident() == thread:
+            written.add(event.path)
+
+    with listening(note):
         result = hook(*args, **options)
-        is_complete = before == _state(hook, owners) and not watch.has_left_file_open()
-    if is_complete:
-        journal.hooks.append(name)
+    if before == _state(hook, owners) and written.isdisjoint(open_for_writing().values()):
+        journal.hook_files[name] = sorted(filter(os.path.lexists, written))[:MOST_FILES]
         journal.write()
     return result
 
@@ -56,9 +63,14 @@ def once_in_setup(label: str, act: Callable[[], object]) -> None:
 
 
 def continues_experiment() -> bool:
-    """Return whether this is the set-up of a worker that continues a training, whose logs must therefore stay."""
-    session = session_in_setup()
-    return session is not None and (session.step > 0 or journal_of(session).passed >= 0)
+    """Return whether this is the set-up of a worker that continues a training, whose logs must therefore stay.
+
+    Logs that the set-up has deleted are put back first, so that the caller can read them.
+    """
+    if (session := session_in_setup()) is None:
+        return False
+    session.outputs.put_back()
+    return session.step > 0 or journal_of(session).passed >= 0
 
 
 def _state(hook: Callable[..., Any], owners: list[Any]) -> list[object]:

@@ -1,6 +1,7 @@
-"""One answer for all workers when the set-up formats the present time, as scripts do to name a folder or a run.
+"""One answer for all workers of a run when the set-up formats the present time, as scripts do to name a folder.
 
-`datetime.strftime` and format strings call `time.strftime`, so that is the only function to patch.
+`datetime.strftime` and format strings call `time.strftime`, so that is the only function to patch. A resumed job gets
+the real time, and so does a script for orch's own API.
 """
 
 import re
@@ -9,31 +10,48 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from orch_adapters.job_setup.decisions import decide, name_here, session_in_setup
-from orch_adapters.job_setup.patching import replace_function
+from orch_adapters.job_setup.decisions import SETUP_END, name_here, name_in_run, session_in_setup
 from orch_adapters.script_variables import is_own_module
+from orch_runtime.api.patches import Patch
 
+PATCH = Patch(
+    "time.strftime",
+    reason="Gives the set-ups of all workers of a framework's script the same time, and so the same folder names.",
+    off="--no-integrations",
+)
 MOST = 32  # later calls get their own time: each decision is part of every commit of the leader
 RECENT_S = 120  # a time that is older comes from the script's data
 LIBRARIES = ("hydra.core.utils",)
 
-decided: list[str] = []
+#: Each time that the set-up has got, and the time of the same call in the job's first run.
+formatted: list[tuple[str, str]] = []
 
 
 def install() -> None:
-    replace_function("strftime", _strftime, time)
+    PATCH.replace_function("strftime", _strftime, time)
 
 
 def _strftime(plain: Callable[..., str], pattern: str, *when: Any) -> str:
     text, caller = plain(pattern, *when), sys._getframe().f_back
     module = "" if caller is None else caller.f_globals.get("__name__", "")
-    if len(decided) >= MOST or not (module in LIBRARIES or is_own_module(module)) or session_in_setup() is None:
+    if len(formatted) >= MOST or not (module in LIBRARIES or is_own_module(module)):
         return text
-    if when and not _is_now(when[0]):
+    if (session := session_in_setup()) is None or session.uses_own_api or (when and not _is_now(when[0])):
         return text
-    original = re.sub("[0-9]{6}", "%f", pattern)  # `datetime` has filled in the microseconds
-    decided.append(decide(name_here(f"time {original}"), text))
-    return decided[-1]
+    if session.step and not session.decisions.get(SETUP_END):  # the job trains without an adapter
+        return text
+    label = f"time {re.sub('[0-9]{6}', '%f', pattern)}"  # `datetime` has filled in the microseconds
+    if not session.outputs.has_real_clock:
+        text = session.decisions.decide_for_run(name_in_run(label), text)
+    formatted.append((text, session.decisions.decide(name_here(label), text) if session.is_main else text))
+    return text
+
+
+def as_in_first_run(text: str) -> str:
+    """Return `text` with the times that this set-up has formatted replaced by those of the job's first run."""
+    first = {now: then for now, then in reversed(formatted) if now}
+    times = "|".join(map(re.escape, sorted(first, key=len, reverse=True)))
+    return re.sub(times, lambda match: first[match[0]], text) if first else text
 
 
 def _is_now(when: time.struct_time) -> bool:

@@ -5,6 +5,14 @@ import sys
 from typing import Any
 
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "mlflow.tracking.client.MlflowClient.create_run",
+    "wandb.init",
+    reason="Makes a new main worker, and a resumed job, continue the job's run instead of creating another.",
+    off="--no-integrations",
+)
 
 opened = 0  # runs, by this process
 
@@ -31,7 +39,7 @@ def continue_mlflow_runs() -> None:
         session.decisions.decide(name, run.info.run_id)
         return run
 
-    client.create_run = create_run
+    PATCH.set(client, "create_run", create_run)
 
 
 def continue_wandb_runs() -> None:
@@ -52,4 +60,4 @@ def continue_wandb_runs() -> None:
         session.decisions.decide(name, str(run.id))
         return run
 
-    wandb.init = init
+    PATCH.set(wandb, "init", init)

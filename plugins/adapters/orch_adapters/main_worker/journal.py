@@ -2,16 +2,16 @@
 
 import functools
 import json
-import math
 import os
 import weakref
+import zlib
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
-from orch_adapters.job_setup import log_files
-from orch_adapters.script_variables import Path
-from orch_runtime.api.training import AdapterSession
+from orch_runtime.api.training import AdapterSession, outputs_folder
 
 FILE = "main-progress"
 
@@ -23,21 +23,31 @@ class Duty(NamedTuple):
     name: str
 
 
+class StoredVariables(NamedTuple):
+    """The description of the variables that main-only statements have changed."""
+
+    step: int = -1  # after which they have last changed
+    file: int = 0  # two files alternate, so that a kill leaves the one that the journal names intact
+    checksum: int | None = None  # None: the values could not be stored
+    names: Sequence[str] = ()
+    common: Sequence[str] = ()  # those that other code changes, too; their values are not stored
+
+
 class Journal:
     """One line in the job's folder, rewritten in place. If a worker cannot read it, no duty counts as done.
 
     Attributes:
         passed: The main worker has run all code that precedes this step.
-        hooks: The set-up hooks that it has completed, and that a successor skips.
-        variables: The paths and values of the numbers and strings that only the main worker assigns.
-        written_at: The Unix time of the predecessor's last entry.
+        hooks: The calls of `once_in_setup` that it has completed.
+        hook_files: The set-up hooks that it has completed in this run, with files that they have written.
+        changed_at: The step in which each of its variables has last changed.
     """
 
     def __init__(self, session: AdapterSession) -> None:
         self._session, self._experiment = session, session.decisions.began_at
         self.passed, self.hooks = -1, list[str]()
-        self.variables: list[tuple[Path, Any]] = []
-        self.written_at = math.inf
+        self.hook_files: dict[str, list[str]] = {}
+        self.variables, self.changed_at = StoredVariables(), dict[str, int]()
         self._step, self._done = -1, list[str]()
         spec = session.spec
         self._program = repr((spec.code and spec.code.digest, spec.skip_steps, session.generation))
@@ -45,18 +55,21 @@ class Journal:
         self._counted_at, self._counts = -1, Counter[str]()
         self._file: int | None = None
         if (folder := session.folder) is not None and session.is_main:
-            shared = folder.with_name(session.spec.name)  # each host has a folder of its own beside it
+            self._folder = outputs_folder(folder, spec.name)
             with suppress(OSError, ValueError):
-                self._file = os.open((shared if shared.is_dir() else folder) / FILE, os.O_RDWR | os.O_CREAT, 0o600)
+                self._file = os.open(self._folder.with_name(FILE), os.O_RDWR | os.O_CREAT, 0o600)
                 weakref.finalize(self, os.close, self._file)
                 experiment, program, furthest, *fields = json.loads(
                     os.pread(self._file, 1 << 24, 0).partition(b"\n")[0]
                 )
                 if experiment == self._experiment:
-                    self.passed, self.hooks, self.variables, self._step, self._done = fields
-                    self.written_at = os.fstat(self._file).st_mtime
+                    self.passed, self.hooks, more, self._step, self._done = fields
+                    if isinstance(more, dict):  # release 0.1.2 has a list of single values here
+                        self.variables, self.changed_at = StoredVariables(*more["variables"]), more["changed_at"]
+                        self.hook_files = more["hook_files"] if more["run"] == session.started_at else {}
                     if program == self._program:
                         self._furthest = max((self._step, self._done), tuple(furthest))
+        self._named_file = self.variables.file
 
     def next_duty(self, label: str) -> Duty:
         """Return the name of the duty that falls due now."""
@@ -78,21 +91,45 @@ class Journal:
         return duty.step > self.passed and duty.step >= self._step and not self.has(duty)
 
     def complete(self, duty: Duty) -> None:
-        log_files.flush(self._session)
         self._step, self._done = duty.step, [*(self._done if duty.step == self._step else ()), duty.name]
         self.write()
 
     def pass_step(self) -> None:
         """Record that all code before the present step has run."""
-        log_files.flush(self._session)
         self.passed = self._session.steps_applied
         if self._step != self.passed:
             self._step, self._done = self.passed, []
         self.write()
 
+    def store_variables(self, data: bytes | None, names: Sequence[str], common: Sequence[str]) -> None:
+        """Write the main-only variables. They count from the next entry on."""
+        self.variables = StoredVariables(self._session.steps_applied, 1 - self._named_file, None, names, common)
+        if data is not None and self._file is not None:
+            with suppress(OSError):
+                self._variables_file.write_bytes(data)
+                self.variables = self.variables._replace(checksum=zlib.crc32(data))
+
+    def read_variables(self) -> bytes | None:
+        if self.variables.checksum is not None:
+            with suppress(OSError):
+                if zlib.crc32(data := self._variables_file.read_bytes()) == self.variables.checksum:
+                    return data
+        return None
+
+    @property
+    def _variables_file(self) -> Path:
+        return self._folder / f"main-variables-{self.variables.file}"
+
     def write(self) -> None:
         if self._file is not None:
-            fields = self.passed, self.hooks, self.variables, self._step, self._done
+            self._named_file, run = self.variables.file, self._session.started_at
+            more = {
+                "run": run,
+                "hook_files": self.hook_files,
+                "variables": self.variables,
+                "changed_at": self.changed_at,
+            }
+            fields = self.passed, self.hooks, more, self._step, self._done
             line = json.dumps([self._experiment, self._program, self._furthest, *fields])
             with suppress(OSError):  # a full disk does not end training
                 os.pwrite(self._file, f"{line}\n".encode(), 0)

@@ -43,7 +43,8 @@ class MissedReports:
             yield False
             return
         duty = self.record(report, names)
-        yield not self._journal.has_ever(duty)
+        with self._session.outputs.for_job(on_all_workers=True):
+            yield not self._journal.has_ever(duty)
         if self._session.is_main:
             self._journal.complete(duty)
 
@@ -69,7 +70,8 @@ class MissedReports:
         is_unknown = self._session.resumed_at and self._journal.passed < 0  # these may be other trackers
         if has_arrived and self._session.is_main and not is_unknown:
             for duty, report in [one for one in self._reports if self._journal.is_missing(one[0])]:
-                self.deliver(report)
+                with self._session.outputs.for_job(on_all_workers=True):
+                    self.deliver(report)
                 self._journal.complete(duty)
 
     def state_dict(self) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 Where the script asks for the main process, the other workers note the values of its variables. The successor receives
 the weights with which the next step begins. If these are the weights that the statement would have seen, it runs the
-statement with the noted values. Otherwise it names the statement, and the job fails if training has ended there.
+statement with the noted values, unless the interrupted attempt has changed its own input files. Otherwise it names the
+statement, and the job fails if training has ended there.
 """
 
 import ast
@@ -21,15 +22,16 @@ import torch
 from torch import Tensor
 
 from orch_adapters import object_changes
-from orch_adapters.job_setup.folders import without_checkpoints_after
 from orch_adapters.main_worker import sites
 from orch_adapters.main_worker.journal import Duty, journal_of
 from orch_adapters.main_worker.sites import Site
+from orch_adapters.main_worker.variables import MainVariables
 from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
 from orch_adapters.script_state import ScriptState
-from orch_adapters.script_variables import Kind, Path, ScriptObjects, scope_name, shown
+from orch_adapters.script_variables import Kind, ScriptObjects, scope_name, shown
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
+from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import (
     AdapterSession,
     Generators,
@@ -38,8 +40,23 @@ from orch_runtime.api.training import (
     set_device_generator_state,
 )
 
+PATCH = Patch(
+    "accelerate.{Accelerator,PartialState}.{is_main_process,is_local_main_process}",
+    "accelerate.Accelerator.{process_index,save}",
+    "transformers.{Trainer,TrainerState}.{is_world_process_zero,is_local_process_zero}",
+    "transformers.TrainingArguments.{should_log,should_save,process_index}",
+    "lightning.pytorch.Trainer.{is_global_zero,global_rank}",
+    "lightning.pytorch.LightningModule.global_rank",
+    "sys.settrace",
+    reason="Notices where main-only code begins and ends, so that a new main worker can complete it.",
+    off="--no-integrations",
+)
+HOOKS = Patch(
+    "lightning.pytorch.{Callback,LightningModule}.*",
+    reason="Notices the calls of the script's hooks that have a decorator such as `rank_zero_only`.",
+    off="--no-integrations",
+)
 MOST = 64  # statements between two steps
-JOURNALED = (bool, int, float, str, type(None))
 SAMPLED = 256  # elements of the first and the last trained parameter, which show whether the weights have changed
 
 _active: "MainStatements | None" = None
@@ -66,7 +83,7 @@ class _Noted:
 def watch(owner: type, *names: str) -> None:
     """Observe the script's use of these attributes of a framework's class, all of which are in `sites.WATCHED`."""
     for name in names:
-        setattr(owner, name, _Watched(name, inspect.getattr_static(owner, name)))
+        PATCH.set(owner, name, _Watched(name, inspect.getattr_static(owner, name)))
 
 
 def is_repeating() -> bool:
@@ -100,6 +117,8 @@ class MainStatements:
         framework_objects: Returns the objects that hooks get as arguments, in the same order on every worker.
         library_methods: The methods of other libraries that may have main-only code for the training loop.
         in_epoch: Returns a context in which the framework shows the given epoch.
+        log_position: Returns how many entries the framework has logged.
+        at_log_position: Returns a context in which the framework shows only that many entries.
     """
 
     changes_in_passes = False
@@ -111,13 +130,16 @@ class MainStatements:
         self.library_methods: Sequence[CodeType] = ()
         self.framework_objects: Callable[[], Sequence[Any]] = tuple
         self.in_epoch: Callable[[int], AbstractContextManager[object]] = nullcontext
+        self.log_position: Callable[[], int] = int
+        self.at_log_position: Callable[[int | None], AbstractContextManager[object]] = nullcontext
         self.is_repeating = self.is_in_trial = False
         self._at: dict[tuple[str, int], Site] = {}
         self._noted: deque[_Noted] = deque(maxlen=MOST)
         self._asked_at: dict[Site, int] = {}  # the instruction with which each site asks first
         self._skipped: dict[str, list[int]] = {}  # by site: the first and the last step after which it was due
         self._main: str | None = None  # of the last step
-        self._assigned: list[Path] = []  # such as a best score
+        self._variables = MainVariables(session, objects, state)
+        self._running: Duty | None = None  # the outermost statement that the main worker is in
         self._received: Mapping[str, Any] | None = None
 
     def begin(self) -> None:
@@ -131,11 +153,7 @@ class MainStatements:
         self._at = {(site.file, line): site for site in self.sites if site.is_watched for line in site.lines}
         for site, kind in product(self.sites, kinds):
             if kind.__name__ == site.hook_of and site.decorates in vars(kind):
-                setattr(kind, site.decorates, self._observed(site, vars(kind)[site.decorates]))
-        nodes = (node for site in self.sites for node in ast.walk(site.statement or ast.Pass()))
-        stored = {sites.name_of(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)}
-        entries = self._objects.table().entries if stored else {}
-        self._assigned = [path for path, one in entries.items() if path[-1] in stored and type(one.value) in JOURNALED]
+                HOOKS.set(kind, site.decorates, self._observed(site, vars(kind)[site.decorates]))
         self._session.set_main_duties(MainDuties.TRAINING if self.sites else MainDuties.END)
 
     # ---------------------------------------------------------------- while the script runs
@@ -151,7 +169,9 @@ class MainStatements:
             return
         duty = self._journal.next_duty(str(site))
         if self._session.is_main:
-            _after(frame, site, functools.partial(self._complete, duty))
+            if site.statement is not None and sys.gettrace() is None:  # neither a debugger nor another site traces
+                self._enter(duty)
+                _after(frame, site.statement, functools.partial(self._complete, duty))
         else:
             variables = named_variables(frame, _variables_of(site))
             self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables)
@@ -164,7 +184,10 @@ class MainStatements:
         def call(*args: Any, **options: Any) -> Any:
             if not self._is_between_steps:
                 return hook(*args, **options)
-            duty, result = self._journal.next_duty(str(site)), hook(*args, **options)
+            duty = self._journal.next_duty(str(site))
+            if self._session.is_main:
+                self._enter(duty)
+            result = hook(*args, **options)
             if self._session.is_main:
                 self._complete(duty)
             else:
@@ -184,6 +207,7 @@ class MainStatements:
         modes = [model.training for model in self._session.prepared.models]
         context = {
             "epoch": self._session.epoch,
+            "logged": self.log_position(),
             "modes": modes,
             "has_gradients": torch.is_grad_enabled(),
         }
@@ -192,20 +216,30 @@ class MainStatements:
         )
 
     def pass_step(self) -> None:
-        """Record, on the main worker, that all code before the present step has run."""
-        self._note_variables()
-        self._journal.pass_step()
+        """Record that all code before the present step has run."""
+        if self._running is not None:  # an exception has left it
+            self._leave()
+        if self.sites:
+            self._variables.note_step()
+        if self._session.is_main:
+            self._journal.pass_step()
+
+    def _enter(self, duty: Duty) -> None:
+        if self._running is None:
+            self._running = duty
+            self._variables.take_over(self._warn_of_variables)
+            self._variables.enter_statement()
+            self._session.outputs.begin_block(_block_name(duty))
 
     def _complete(self, duty: Duty) -> None:
-        self._note_variables()
+        if duty == self._running:
+            self._leave()
         self._journal.complete(duty)
 
-    def _note_variables(self) -> None:
-        if self._assigned and self._received is None:
-            entries = self._objects.table().entries
-            values = ((path, entries[path].value) for path in self._assigned if path in entries)
-            plain = ((path, one.item() if getattr(one, "shape", None) == () else one) for path, one in values)
-            self._journal.variables = [(path, one) for path, one in plain if type(one) in JOURNALED]
+    def _leave(self) -> None:
+        self._running = None
+        self._session.outputs.end_block()
+        self._variables.leave_statement()
 
     def after_exchange(self) -> None:
         """Forget the statements before this step. If it had no main worker, nobody can run them any more."""
@@ -226,15 +260,18 @@ class MainStatements:
     # ---------------------------------------------------------------- the state for a successor
 
     def state_dict(self) -> dict[str, Any]:
+        state = {"variables": self._variables.state_dict()} if self.sites else {}
         if self._received is not None:
-            return dict(self._received)
-        if not self.sites or self._session.is_main or (self._main and self._main == self._session.main_worker):
-            return {}
-        return {"due": [*map(self._packed, self._noted)], "skipped": {**self._skipped}}
+            return {**self._received, **state}
+        if self._session.is_main or (self._main and self._main == self._session.main_worker):
+            return state
+        return {**state, "due": [*map(self._packed, self._noted)], "skipped": {**self._skipped}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._received = state or None
+        self._received = state if "due" in state else None
         self._skipped = {**state.get("skipped", {})}
+        if "variables" in state:
+            self._variables.load_state_dict(state["variables"])
 
     def _packed(self, noted: _Noted) -> dict[str, Any]:
         """Return a noted statement as plain data, with the reason why it cannot be repeated, if there is one."""
@@ -288,39 +325,57 @@ class MainStatements:
 
     # ---------------------------------------------------------------- on the successor
 
-    def catch_up(self, warn: Callable[[str], None], *, is_end: bool) -> None:
-        """Run the statements that the last main worker has not completed, and `warn` of those that cannot run."""
+    def catch_up(self, say: Callable[[str], None], *, is_end: bool) -> None:
+        """Run the statements that the last main worker has not completed, `say` so, and warn of those that cannot."""
+        self._variables.take_over(self._warn_of_variables)
         if self._received is None or not self._session.is_main:
             return
         received, self._received, step = self._received, None, self._session.steps_applied
-        table = self._objects.table()
-        own = [(tuple(path), value) for path, value in self._journal.variables if tuple(path) in table.entries]
-        unshared = {path: (BIND, one) for path, one in own if self._state.is_original(path, table.entries[path].value)}
-        object_changes.apply(table, unshared)
         if self._journal.passed >= step:
             return
         for site, (first, last) in received["skipped"].items():
             if last > self._journal.passed:
-                warn(f"{site} had no main worker after steps {first} to {last}: what it saves or logs there is missing")
+                self._warn(
+                    f"{site} had no main worker after steps {first} to {last}: what it saves or logs there is missing"
+                )
+        if self._journal.passed >= 0 and (files := self._session.outputs.main_only_files(unwatched=True)):
+            self._session.warn(
+                f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
+                f"writes {files} and the like: they may be incomplete up to step {step}"
+            )
         unwatched = [site for site in self.sites if not site.is_watched]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
         certain = [str(site) for site in unwatched if site.in_training]
         for due in [one for one in received["due"] if self._journal.is_missing(Duty(*one["duty"]))]:
-            weights = self._weights()
-            why = "; ".join(due["why"]) or self._repeat(due)
+            weights, duty = self._weights(), Duty(*due["duty"])
+            why = "; ".join(due["why"]) or self._session.outputs.obstacle(_block_name(duty))
+            if not why:
+                self._enter(duty)
+                why = self._repeat(due)
+                self._leave()
             if not all(map(torch.equal, weights, self._weights())):
                 raise MissingSaves(f"{due['site']} has left other weights on the main worker: {why or 'run it on all'}")
             if why:
                 lost[due["site"]] = why
                 certain.append(due["site"])
             else:
-                self._complete(Duty(*due["duty"]))
-                warn(f"{due['site']} has run now: the last main worker had not completed it after step {step}")
+                self._complete(duty)
+                say(f"{due['site']} has run now: the last main worker had not completed it after step {step}")
         if lost:
             listed = ", ".join(f"{site} ({why})" for site, why in lost.items())
-            warn(f"the last main worker ended after step {step}; saves or logs may be missing or torn: {listed}")
+            self._warn(f"the last main worker ended after step {step}; saves or logs may be missing or torn: {listed}")
         if certain and is_end:
             self._session.at_script_end.append(functools.partial(_fail, certain))
+
+    def _warn(self, text: str) -> None:
+        files = self._session.outputs.main_only_files(unwatched=False)
+        self._session.warn(text + (f". The main worker writes {files}" if files else ""))
+
+    def _warn_of_variables(self, names: str) -> None:
+        self._warn(
+            f"the new main worker lacks the changes to {names} up to step {self._session.steps_applied}, because only "
+            f"the main process made them: compute such values on every process, and only write files on the main one"
+        )
 
     def _repeat(self, due: Mapping[str, Any]) -> str:
         """Run a statement with the values that it would have seen. Return why that has failed, or ""."""
@@ -347,8 +402,12 @@ class MainStatements:
     def _as_then(self, due: Mapping[str, Any]) -> Iterator[None]:
         """Give the script's objects their earlier values, and afterwards restore all that the next step depends on."""
         now, prepared = Snapshot(self._objects), self._session.prepared
-        with ExitStack() as undo, Generators.now(), self.in_epoch(due["epoch"]):
-            undo.enter_context(without_checkpoints_after(self._journal.written_at))
+        with (
+            ExitStack() as undo,
+            Generators.now(),
+            self.in_epoch(due["epoch"]),
+            self.at_log_position(due.get("logged")),
+        ):
             undo.callback(set_device_generator_state, device_generator_state())
             for module in (module for model in prepared.models for module in model.modules()):
                 undo.callback(setattr, module, "training", module.training)
@@ -368,11 +427,14 @@ def _variables_of(site: Site) -> frozenset[str]:
     return frozenset(node.id for node in ast.walk(site.statement or ast.Pass()) if isinstance(node, ast.Name))
 
 
-def _after(frame: FrameType, site: Site, done: Callable[[], None]) -> None:
-    """Call `done` when `frame` has left the site's statement. Under a debugger, or within another site, do nothing."""
-    if site.statement is None or sys.gettrace() is not None:
-        return
-    lines, last_event = sites.lines_of(site.statement), ""
+def _block_name(duty: Duty) -> str:
+    site, _, count = duty.name.rpartition(" ")
+    return site if count == "1" else f"{site} (call {count})"
+
+
+def _after(frame: FrameType, statement: ast.stmt, done: Callable[[], None]) -> None:
+    """Call `done` when `frame` has left `statement` without an exception."""
+    lines, last_event = sites.lines_of(statement), ""
 
     def trace(frame: FrameType, event: str, _: object) -> Any:
         nonlocal last_event
@@ -387,7 +449,7 @@ def _after(frame: FrameType, site: Site, done: Callable[[], None]) -> None:
         return trace
 
     frame.f_trace = trace
-    sys.settrace(lambda *_: None)
+    PATCH.hook(sys.settrace, lambda *_: None)
 
 
 def _fail(places: Sequence[str]) -> None:

@@ -21,7 +21,7 @@ def save(accelerator, model, path):
 
 
 def main():
-    folder = f"out/{datetime.now():%Y%m%d%H%M%S%f}"
+    folder = os.environ.get("FOLDER", f"out/{datetime.now():%Y%m%d%H%M%S%f}")
     target = float(Path("target.yaml").read_text()) if os.path.exists("target.yaml") else 0.0
     torch.manual_seed(0)
     accelerator, model, step, best = Accelerator(), torch.nn.Linear(4, 1), 0, float("inf")

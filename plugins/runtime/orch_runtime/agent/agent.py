@@ -53,6 +53,7 @@ from orch_runtime.agent.stack_sender import StackSender
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.local import network_interfaces, setup_files
+from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.shutdown import Shutdown
@@ -436,11 +437,25 @@ class Agent:
     def _clean_up(self) -> None:
         self._coordinators.signal(signal.SIGKILL)
         self._workers.close()
+        self._tidy_outputs()
         self._health_check.close()
         self._spawner.close()
         self._pump.close()
         self._curves.close()
         self._event_reporter.close()
+
+    def _tidy_outputs(self) -> None:
+        """Put back the files that an unfinished set-up has set aside, and remove the links of a job that has ended."""
+        folder, cluster_state = (
+            outputs_folder(self._folder.path, self._code.spec.name),
+            self._leader_connection.cluster_state,
+        )
+        kept = KeptFiles(folder)
+        for returned in kept.put_back(kept.abandoned(f"{self._folder.path.name}/")):
+            if returned.difference:
+                self.announce(returned.difference)
+        if cluster_state is not None and cluster_state.status.final:
+            remove_links(folder)
 
     def _outcome(self) -> Outcome | None:
         closing, connection = self._closing, self._leader_connection

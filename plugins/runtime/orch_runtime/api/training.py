@@ -1,6 +1,7 @@
 """The loops, loaders and state of a worker, for framework adapters and other kinds of loaders."""
 
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+from orch_runtime.local.kept_files import outputs_folder
 from orch_runtime.local.local_ranks import current as current_local_ranks
 from orch_runtime.local.own_code import is_installed_file, is_orch_module
 from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
@@ -26,10 +27,13 @@ from orch_runtime.worker.internals.frame_variables import seen as named_variable
 from orch_runtime.worker.internals.frame_variables import variables as local_variables
 from orch_runtime.worker.internals.loop_body import ITEMS, Body, Done
 from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
+from orch_runtime.worker.internals.split_by_rank import splits_made
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening
+from orch_runtime.worker.outputs.open_writers import open_for_writing
 from orch_runtime.worker.run import Run, adapter_session, current
 from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
 from orch_runtime.worker.sharded.local_shards import is_sharded, local, region

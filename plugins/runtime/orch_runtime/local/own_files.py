@@ -53,8 +53,16 @@ CODE: Names = {
 }
 RUN_CURVES = _files(r"(open-[0-9a-f]{8}|steps-\d{12})-\d{6,}\.jsonl")
 CURVES: Names = {r"[0-9a-f]{11}": RUN_CURVES}
+OUTPUTS = _files(r"paths-\d+-.+\.jsonl|kept-[0-9a-f]{32}\.(json|data)|retry-.+|block|links|lock|main-variables-[01]")
 # Only for `collisions`: the folders of earlier runs may hold the user's files, too.
-JOB: Names = {**RUN, "main-progress": None, "code": CODE, "curves": CURVES, r"previous(\.new|-[1-9]\d{0,2})?": PRIVATE}
+JOB: Names = {
+    **RUN,
+    "main-progress": None,
+    "outputs": OUTPUTS,
+    "code": CODE,
+    "curves": CURVES,
+    r"previous(\.new|-[1-9]\d{0,2})?": PRIVATE,
+}
 
 
 def entries(folder: Path, names: Names, glob: str = "*") -> list[Path]:

@@ -42,6 +42,7 @@ class AdapterSession:
         is_main: Whether this process is the main worker.
         prepared: The objects that were given to ``run.prepare`` and ``run.keep``.
         decisions: The values on which the set-ups of all workers agree.
+        outputs: The watch over the files that the script writes.
         at_script_end: The functions to call if the script ends without an exception. An adapter may append to it.
     """
 
@@ -50,6 +51,7 @@ class AdapterSession:
         self.spec, self.folder, self.is_main = setting.spec, setting.folder, session.is_main
         self.started_at, self.generation = setting.started_at, setting.generation
         self.prepared, self.decisions, self.at_script_end = session.prepared, session.decisions, session.at_script_end
+        self.outputs = session.outputs
         self._session, self._steps = session, session.steps
         self._position, self._batch_loop = session.loops.position, session.loops.batch_loop
 
@@ -70,9 +72,9 @@ class AdapterSession:
         return self._session.pid != os.getpid()
 
     @property
-    def is_late(self) -> bool:
-        """Whether other processes have run the script's set-up for this job before, and may have written files."""
-        return self._session.is_late
+    def uses_own_api(self) -> bool:
+        """Whether the script has called ``orch.init()`` before any adapter has started."""
+        return self._session.uses_own_api
 
     @property
     def step(self) -> GlobalStep:
@@ -138,6 +140,11 @@ class AdapterSession:
     def is_stopped(self) -> bool:
         """Whether training has ended because the job was asked to stop."""
         return self._steps.over == "stop"
+
+    @property
+    def is_epoch_interrupted(self) -> bool:
+        """Whether a stop has ended the loop over batches, and a resumed job will run the code after that loop."""
+        return self.is_stopped and not (self._position.is_exhausted and self._steps.history.irregular)
 
     @property
     def epoch(self) -> int:

@@ -43,6 +43,7 @@ class Decisions:
     ) -> None:
         self._setting, self._bridge, self._facts, self._read_origin = setting, bridge, facts, read_origin
         self._is_local = setting.alone or setting.spec.procs_per_worker > 1
+        self._warned: set[str] = set()
 
     @property
     def began_at(self) -> float:
@@ -63,12 +64,21 @@ class Decisions:
         inherited = self._inherited["decisions"].get(name)
         return self._settle(name, value) if inherited is None else cast(T, json.loads(inherited))
 
+    def decide_for_run(self, name: str, value: T) -> T:
+        """Return the first value that any worker has proposed since the job was started or resumed."""
+        self._bridge.job_runs()  # waits for the first cluster state
+        return self._settle(self._of_program(name), value)
+
+    def inherited_names(self) -> list[str]:
+        """Return the names of the decisions of earlier runs, oldest first within each run."""
+        return [*self._inherited["decisions"]]
+
     def follow_main(self, name: str, value: T) -> T:
         """Return the value that the first main worker has given, or `value` if that gives none before it trains.
 
         An update or a resume decides again, because the user may have changed what the value comes from.
         """
-        name, bridge = f"{OF_PROGRAM}{self._facts['args']}{self._facts.get('code', '')[:8]} {name}", self._bridge
+        name, bridge = self._of_program(name), self._bridge
         if self._setting.place and not self._is_local:
             bridge.job_runs()
             bridge.wait_until(lambda: name in bridge.decided or not bridge.main_prepares)
@@ -82,8 +92,9 @@ class Decisions:
 
     def warn(self, text: str) -> None:
         """Print a warning about the job's result once, and add it to the summaries of this run and of resumed ones."""
-        if (name := WARNING + text[:WARNING_LENGTH]) in self._known:
+        if (name := WARNING + text[:WARNING_LENGTH]) in self._known or text in self._warned:
             return
+        self._warned.add(text)
         print(f"orch: {text}", file=sys.stderr, flush=True)
         if sum(known.startswith(WARNING) for known in self._known) >= WARNINGS_KEPT:
             name = f"{WARNING}the workers' output has further warnings"
@@ -97,6 +108,9 @@ class Decisions:
             return {}
         lasting = {name: text for name, text in self._known.items() if name != FACT and name[0] != OF_PROGRAM}
         return {FACT: {**self._inherited, "decisions": lasting | self._inherited["decisions"]}}
+
+    def _of_program(self, name: str) -> str:
+        return f"{OF_PROGRAM}{self._facts['args']}{self._facts.get('code', '')[:8]} {name}"
 
     @property
     def _known(self) -> Mapping[str, str]:

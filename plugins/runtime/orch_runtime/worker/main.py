@@ -225,7 +225,7 @@ def _execute(
         if setting.spec.integrations:
             activate_integrations(session)
         run = program(argv)
-        with missing_init.refused(session):
+        with session.outputs.watched(), missing_init.refused(session):
             try:
                 run()
             except SystemExit as error:

@@ -15,6 +15,7 @@ from orch_runtime.protocol.worker.fingerprints import SEPARATOR
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.internals import pinned_imports
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.standalone import SummaryFile
 from orch_runtime.worker.state import hardware
@@ -37,7 +38,9 @@ class Reporter:
         checkpoints: CheckpointWriter,
         device: Callable[[], torch.device],
         is_mean: Callable[[], bool],
+        outputs: ScriptOutputs,
     ) -> None:
+        self._outputs, self._noted_step = outputs, -1
         self._any_hardware, self._is_mean = setting.spec.mixed_hardware, is_mean
         self._bridge, self._guard, self._device = bridge, guard, device
         self._prepared, self._checkpoints = prepared, checkpoints
@@ -73,6 +76,9 @@ class Reporter:
 
     def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
         """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
+        if step is not None and step != self._noted_step:
+            self._noted_step = step
+            self._outputs.advance()
         if self._guard is not None and step is not None:
             self._guard.computes(step)
         if self._notes is not None:
@@ -80,9 +86,11 @@ class Reporter:
 
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
+        self._outputs.advance()
 
     def finished(self, resumed_at: GlobalStep) -> None:
         """Handle the committed end of training: under plain Python, write the summary."""
+        self._outputs.end_training()
         if self._guard is not None:
             self._guard.training_ended()
         if self._bridge.read().told.done is not None:

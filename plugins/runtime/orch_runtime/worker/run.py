@@ -500,7 +500,8 @@ class Run:
         Raises:
             LoopError: The method is called in a pass.
         """
-        return self._session.gathering.map(act, items)
+        with self._session.outputs.for_job():
+            return self._session.gathering.map(act, items)
 
     def once(self, act: Callable[[], T]) -> T | None:
         """Call a function on one worker while the others wait, for example to write a folder.
@@ -518,7 +519,8 @@ class Run:
         Raises:
             LoopError: The method is called in a pass.
         """
-        return self._session.gathering.once(act)
+        with self._session.outputs.for_job():
+            return self._session.gathering.once(act)
 
     def weigh(self, count: Any) -> None:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.

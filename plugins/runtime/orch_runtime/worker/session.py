@@ -15,7 +15,7 @@ from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import BadStep, OrchError, PluginError
-from orch_core.contracts.ids import GlobalStep, slot_and_incarnation
+from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
 from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.device.transport import TransportOptions
@@ -33,6 +33,7 @@ from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs, ScriptPosition
 from orch_runtime.worker.reporter import Reporter
 from orch_runtime.worker.seeds import seed_all
 from orch_runtime.worker.settings import WorkerSettings
@@ -85,8 +86,22 @@ class Session:
         self.carried = CarriedValues(lambda: self.device)
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
+        position = ScriptPosition(
+            step=lambda: self.steps.global_step,
+            has_reached_loops=lambda: self.steps.started,
+            is_fast_forwarding=lambda: self.steps.repeats,
+            is_training=lambda: self.loops.position.in_epochs,
+        )
+        self.outputs: ScriptOutputs = ScriptOutputs(setting, position, self.decisions.warn, bridge.give_way)
         self.reporter = Reporter(
-            setting, bridge, guard, self.prepared, self._checkpoints, self._training_device, lambda: self.steps.is_mean
+            setting,
+            bridge,
+            guard,
+            self.prepared,
+            self._checkpoints,
+            self._training_device,
+            lambda: self.steps.is_mean,
+            self.outputs,
         )
         self.loops = loops = LoopSetup(setting, self.steps, self.prepared, self.reporter, lambda: self.device)
         self.mesh, self.generator, self.variables = loops.context.mesh, loops.context.generator, loops.variables
@@ -94,6 +109,7 @@ class Session:
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = False
+        self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
 
@@ -123,7 +139,8 @@ class Session:
     def begin(self, *, seeds: bool = True) -> None:
         """Start the session, for ``orch.init()``. Framework adapters pass `seeds=False` to keep the script's seed."""
         if not self._begun:
-            self._begun = True
+            self._begun, self.uses_own_api = True, seeds
+            self.outputs.may_be_adapted = not seeds
             source = _source()
             self._facts["source"] = None if source is None else manifests.digest(source)
             if re.search(rb"\.(is_main\b|once\()", source or b""):
@@ -221,7 +238,10 @@ class Session:
         self.loops.check()
         if self.steps.repeats:
             return
-        self._saver.save(path, obj, self.step if self.reporter.has_announced or self.steps.applied is not None else -1)
+        with self.outputs.for_job():
+            self._saver.save(
+                path, obj, self.step if self.reporter.has_announced or self.steps.applied is not None else -1
+            )
 
     # ---------------------------------------------------------------- for `AdapterSession`
 
@@ -230,11 +250,6 @@ class Session:
         """Whether the main worker's script has yet to reach its training loop."""
         self._bridge.job_runs()  # waits for the first cluster state
         return self._bridge.main_prepares
-
-    @property
-    def is_late(self) -> bool:
-        """Whether other processes have run the script's set-up for this job before, and may have written files."""
-        return self._bridge.job_runs() or slot_and_incarnation(self.setting.worker)[1] > 1
 
     def set_main_duties(self, duties: MainDuties) -> None:
         """Report where the script needs its main worker. Call this before the loops."""

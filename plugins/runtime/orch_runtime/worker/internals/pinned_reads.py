@@ -235,7 +235,7 @@ def _caller(frame: FrameType | None) -> str:
     """Return the name of the module that accesses a file, directly or through pathlib."""
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        is_wrapper = "WRAPS_FILE_CALLS" in frame.f_globals or frame.f_code is _PinnedOpen.__call__.__code__
+        is_wrapper = frame.f_code is _PinnedOpen.__call__.__code__
         if not (is_wrapper or module.startswith("pathlib")):
             return module
         frame = frame.f_back

@@ -34,6 +34,13 @@ READERS = ("DataLoader.__iter__", "DataLoader.__len__", "_BaseDataLoaderIter.__n
 
 Function = Callable[..., Any]
 
+_splits = 0
+
+
+def splits_made() -> int:
+    """Return how often this process has called a library's function that splits data by rank."""
+    return _splits
+
 
 @contextmanager
 def as_zero() -> Iterator[None]:
@@ -72,6 +79,8 @@ def _with_rank_zero(function: Function, *, rank: str, size: str) -> Function:
 
     @functools.wraps(function)
     def split(*args: Any, **options: Any) -> Any:
+        global _splits
+        _splits += 1
         call = signature.bind(*args, **options)
         if call.arguments.get(size) == 1 and call.arguments.get(rank):
             call.arguments[rank] = 0

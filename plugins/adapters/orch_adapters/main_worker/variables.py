@@ -1,0 +1,211 @@
+"""The script's state that only the main worker has, which passes to its successor whole or is named as lost.
+
+Every worker notes in which step each variable has last changed, and new workers inherit those steps with the state. A
+variable that the main worker's journal shows with a later step has changed there alone, so the successor lacks it.
+
+The main worker also sees what its main-only statements change. If all of that is small plain data, it stores the values
+after each statement. A successor takes them only if they are all that it lacks: a best score without its weights would
+be worse than neither.
+"""
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_adapters import object_changes
+from orch_adapters.main_worker.journal import journal_of
+from orch_adapters.object_changes import BIND, OVERWRITE, REMOVE, UNSENDABLE, Changes, can_send, change_to
+from orch_adapters.script_state import ScriptState, fingerprint_of
+from orch_adapters.script_variables import Entry, Kind, Path, ScriptObjects, shown
+from orch_runtime.api.training import AdapterSession, bytes_of, decode, encode
+
+STORED_BYTES = 256 << 10
+STORED_ITEMS = 5000  # of one collection, which is stored again whenever it grows
+ENDS = 16  # the items at each end of a long collection that are compared
+NAMES_KEPT, NAMED = 200, 12
+
+Marks = dict[Path, Any]
+
+
+class MainVariables:
+    """One worker's record of the variables that have changed."""
+
+    def __init__(self, session: AdapterSession, objects: ScriptObjects, state: ScriptState) -> None:
+        self._session, self._objects, self._state, self._journal = session, objects, state, journal_of(session)
+        self._changed_at: dict[str, int] = {}  # by variable
+        self._marks: Marks | None = None  # at the start of the step
+        self._weights: Marks | None = None  # the checksums of unprepared models, at their last comparison
+        self._steps = 0
+        self._outside: Marks | None = None  # on the main worker: when it has last entered or left a statement
+        self._own: set[Path] = set()  # changed by main-only statements
+        self._common: set[str] = set()  # variables that other code changes
+        self._is_from_main: bool | None = None  # of a state that has just arrived
+
+    def note_step(self) -> None:
+        """Note what has changed since the last step."""
+        marks, step = self._mark_all(), self._session.steps_applied
+        changed = _differing(self._marks, marks)
+        if not self._steps & (self._steps - 1):  # at powers of two, because this reads from the device
+            changed += self._changed_weights()
+        self._marks, self._steps = marks, self._steps + 1
+        self._changed_at |= dict.fromkeys(self._names(changed), step)
+        if self._session.is_main:
+            self._note_common(marks)
+            self._journal.changed_at = dict([*self._changed_at.items()][:NAMES_KEPT])
+
+    def enter_statement(self) -> None:
+        self._note_common(self._mark_all())
+
+    def leave_statement(self) -> None:
+        """Store what the main-only statements have changed. The journal refers to it with its next entry."""
+        before, self._outside = self._outside, self._mark_all()
+        if changed := _differing(before, self._outside):
+            self._own.update(changed)
+            self._store()
+
+    def _note_common(self, marks: Marks) -> None:
+        new = self._names(_differing(self._outside, marks)) - self._common
+        self._common, self._outside = self._common | new, marks
+        if new & self._names(self._own):
+            self._store()
+
+    def _store(self) -> None:
+        entries, changes = self._objects.table().entries, Changes()
+        self._own = {path for path in self._own if path in entries or self._state.existed(path)}
+        names = self._names(self._own)
+        for path in (path for path in self._own if self._name(path) not in self._common):
+            operation, value = change_to(entries[path]) if path in entries else (REMOVE, None)
+            is_in_place = operation == BIND and self._state.is_original(path, value)
+            changes[path] = OVERWRITE if is_in_place else operation, value
+        # A variable that is first set in training is usually a temporary, and reading it without a value raises.
+        old = {path: change for path, change in changes.items() if self._state.existed(path[:2])}
+        variables = {path[:2] for path in changes.keys() - old.keys()}
+        new = [{path: change for path, change in changes.items() if path[:2] == one} for one in variables]
+        small = {path: change for one in new if _is_small(one) for path, change in one.items()}
+        stored = next((one for one in (old | small, old) if _is_small(one)), None)
+        data = None if stored is None else bytes(bytes_of(encode({"changes": stored})))
+        self._journal.store_variables(data, sorted(names - self._common), sorted(names & self._common))
+
+    # ---------------------------------------------------------------- for a successor
+
+    def state_dict(self) -> dict[str, Any]:
+        changed = [*_differing(self._marks, self._mark_all()), *self._changed_weights()]
+        self._changed_at |= dict.fromkeys(self._names(changed), self._session.steps_applied)
+        return {"changed_at": {**self._changed_at}, "is_from_main": self._session.is_main and not self.has_arrived}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._changed_at, self._is_from_main = {**state["changed_at"]}, state["is_from_main"]
+        self._marks = self._weights = self._outside = None
+
+    @property
+    def has_arrived(self) -> bool:
+        return self._is_from_main is not None
+
+    def take_over(self, warn: Callable[[str], None]) -> None:
+        """Give a new main worker the variables of the last one, and call `warn` with the names of those it lacks."""
+        is_from_main, self._is_from_main = self._is_from_main, None
+        if is_from_main is None or not self._session.is_main:
+            return
+        journal, step, data = self._journal, self._session.steps_applied, self._journal.read_variables()
+        changes: Changes = decode(torch.frombuffer(bytearray(data), dtype=torch.uint8))["changes"] if data else {}
+        stored = journal.variables
+        if is_from_main:
+            self._own, self._common = {*changes}, {*stored.common}
+            if stored.step > step and data:
+                self._store()
+            return
+        received = self._changed_at
+        lacking = {
+            name for name, at in journal.changed_at.items() if received.get(name, -1) < (at if at <= step else 0)
+        }
+        lacking = (lacking | {*stored.names}) - {*stored.common}
+        if data and stored.step <= step and lacking <= {*stored.names}:
+            table = self._objects.table()
+            own = {path: one for path, one in changes.items() if self._name(path) or path[:2] not in table.entries}
+            self._changed_at |= dict.fromkeys(lacking, step)
+            self._own, lacking = {*own}, self._names(object_changes.apply(table, own))
+        else:
+            journal.store_variables(None, [], [])
+        if lost := sorted({name.partition(" in ")[0] for name in (*lacking, *stored.common)}):
+            warn(", ".join(lost[:NAMED]) + (f" and {len(lost) - NAMED} more" if len(lost) > NAMED else ""))
+
+    # ---------------------------------------------------------------- comparisons
+
+    def _mark_all(self) -> Marks:
+        return {path: _mark(entry) for path, entry in self._objects.table().entries.items()}
+
+    def _changed_weights(self) -> list[Path]:
+        """Return the tensors that have other values than at the last call, which `.data` hides from `_mark`."""
+        entries = self._objects.table(complete=True).entries
+        before, self._weights = (
+            self._weights,
+            {
+                path: object_changes.checksum(entry.value, sampled=True)
+                for path, entry in entries.items()
+                if isinstance(entry.value, Tensor)
+            },
+        )
+        return _differing(before, self._weights)
+
+    def _names(self, paths: Iterable[Path]) -> set[str]:
+        return {self._name(path) for path in paths if path not in self._objects.changing} - {""}
+
+    def _name(self, path: Path) -> str:
+        """Return the name of the variable or attribute that holds `path`, or "" if the set-up did not define it."""
+        if not self._state.existed(path[:2]) or path[:2] in self._objects.temporaries:
+            return ""
+        attributes = (at for at, part in enumerate(path[:4]) if isinstance(part, str) and part.isidentifier())
+        return f"{shown(path[: max(attributes, default=1) + 1])} in {path[0]}"
+
+
+class _Identity:
+    """A weak reference that equals only another one to the same object, also if that is a tensor."""
+
+    def __init__(self, value: object) -> None:
+        self._reference = weakref.ref(value)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Identity) and self._reference() is other._reference()
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+def _mark(entry: Entry) -> Any:
+    """Return something that changes with the entry's value, without reading from a device."""
+    value = entry.value
+    if isinstance(value, float):
+        return "nan" if math.isnan(value) else value
+    if value is None or isinstance(value, int | str):
+        return value
+    if isinstance(value, Tensor):
+        return _Identity(value), 0 if value.is_inference() else value._version
+    if entry.kind is Kind.VALUE and isinstance(value, list | tuple | deque | dict):
+        items = value.values() if isinstance(value, dict) else value
+        some = items if len(value) <= 2 * ENDS else (*islice(items, ENDS), *islice(reversed(items), ENDS))
+        return len(value), [_mark(Entry(Kind.VALUE, item)) for item in some]
+    if isinstance(value, np.ndarray):
+        return value.shape, object_changes.checksum(value, sampled=True)
+    if isinstance(value, set | frozenset) and len(value) > STORED_ITEMS:
+        return len(value)
+    return fingerprint_of(entry)
+
+
+def _differing(before: Marks | None, now: Marks) -> list[Path]:
+    if before is None:
+        return []
+    return [path for path, mark in now.items() if before.get(path, before) != mark] + [*before.keys() - now.keys()]
+
+
+def _is_small(changes: Changes) -> bool:
+    values = [value for _, value in changes.values()]
+    if any(operation == UNSENDABLE for operation, _ in changes.values()):
+        return False
+    is_short = all(len(value) <= STORED_ITEMS for value in values if isinstance(value, list | dict | set))
+    return is_short and can_send(values, STORED_BYTES)

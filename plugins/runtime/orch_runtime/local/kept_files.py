@@ -1,0 +1,209 @@
+"""Copies of the files that repeated code is about to delete or overwrite, and their return afterwards.
+
+The script's call is never prevented. Before it, the file gets a second link (or a copy, if it will be truncated) and a
+note with its path. The note outlives the worker, so its successor or its agent can put the file back after a kill.
+All workers share the notes, and the first version of a file is the one that is kept.
+"""
+
+import fcntl
+import filecmp
+import hashlib
+import itertools
+import json
+import os
+import shutil
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+
+from orch_core.filesystem import write_atomically
+
+FOLDER = "outputs"  # in the job's folder
+LINKS = "links"  # in FOLDER
+PIECE_BYTES = 1 << 20
+
+
+class Clash(StrEnum):
+    """The rule for a kept file whose name has been given to a new file."""
+
+    CONTINUE = "continue"  # a text log: the new lines follow the old ones
+    KEEP_BOTH = "keep both"
+    DISCARD = "discard"  # the new file supersedes the kept one
+
+
+@dataclass(frozen=True, slots=True)
+class Returned:
+    """A file that has been put back. `difference` is a warning, or "" if the file is exactly as it was."""
+
+    path: str
+    difference: str = ""
+
+
+def outputs_folder(host_folder: Path, job: str) -> Path:
+    """Return the folder for records about the script's files, which the hosts share if they can."""
+    shared = host_folder.with_name(job)  # each host has a folder of its own beside it
+    return (shared if shared.is_dir() else host_folder) / FOLDER
+
+
+class KeptFiles:
+    """The kept files of one job, whose notes are in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+
+    def keep(self, path: str, clash: Clash, *, owner: str, copies: bool, beside: str) -> None:
+        """Keep the present version of `path`, unless an earlier one is kept. Raises OSError if that is not possible.
+
+        Args:
+            owner: The name by which `abandoned` finds the file.
+            copies: Whether the file will be changed in place, so that a link would not preserve it.
+            beside: A folder for the link if the job's folder is on another file system.
+        """
+        with self._locked():
+            if (note := self._note(path)).exists() or not os.path.lexists(path):
+                return
+            kept = note.with_suffix(".data")
+            kept.unlink(missing_ok=True)
+            if os.path.isdir(path) and not os.path.islink(path):
+                kept = Path()
+            elif not copies and (link := _link(path, kept, Path(beside, f".orch-{note.stem}"))):
+                kept = link
+            else:
+                shutil.copy2(path, kept, follow_symlinks=False)
+            fields = {"path": path, "kept": kept.name and str(kept), "clash": clash, "owner": owner, "is_copy": copies}
+            write_atomically(note, json.dumps(fields).encode())
+
+    def abandoned(self, owner: str = "") -> list[str]:
+        """Return the paths that are still kept for an owner whose name begins with `owner`."""
+        found = []
+        for note in self._folder.glob("kept-*.json"):
+            with suppress(FileNotFoundError):
+                fields = json.loads(note.read_bytes())
+                found += [fields["path"]] if fields["owner"].startswith(owner) else []
+        return found
+
+    def put_back(self, paths: Iterable[str], in_use: Collection[str] = ()) -> list[Returned]:
+        """Put the kept versions of `paths` back. A file `in_use` is open in this process, and is not renamed."""
+        found = []
+        for path in sorted(paths):
+            try:
+                with self._locked():
+                    if not (note := self._note(path)).exists():
+                        continue
+                    fields = json.loads(note.read_bytes())
+                    clash, kept = Clash(fields["clash"]), fields["kept"]
+                    difference = _put_back(path, kept, clash, is_copy=fields["is_copy"], is_in_use=path in in_use)
+                    if os.path.lexists(kept):
+                        os.unlink(kept)
+                    note.unlink()
+            except OSError as error:
+                difference = f"{shown(path)} cannot be put back ({error}): {self._note(path)} says where its data is"
+            found += [] if difference is None else [Returned(path, difference)]
+        return found
+
+    def _note(self, path: str) -> Path:
+        return self._folder / f"kept-{hashlib.sha256(os.fsencode(path)).hexdigest()[:32]}.json"
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        with open(self._folder / "lock", "ab") as lock:
+            with suppress(OSError):  # some network file systems have no locks
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+
+def link_folder(outputs: Path, name: str, target: str) -> None:
+    """Make `name` a link to the folder `target` until `remove_links` is called, unless `name` exists."""
+    if not os.path.lexists(name):
+        with suppress(OSError):
+            with open(outputs / LINKS, "a") as file:
+                file.write(f"{json.dumps([name, target])}\n")
+            os.makedirs(os.path.dirname(name), exist_ok=True)
+            os.symlink(target, name)
+
+
+def remove_links(outputs: Path) -> None:
+    with suppress(OSError, ValueError):
+        for name, target in map(json.loads, (outputs / LINKS).read_bytes().splitlines()):
+            if os.path.islink(name) and os.readlink(name) == target:
+                os.unlink(name)
+        (outputs / LINKS).unlink()
+
+
+def shown(path: str) -> str:
+    """Return a path for a message: relative if it is in the working directory."""
+    return path.removeprefix(f"{os.getcwd()}/")
+
+
+def is_text(path: str) -> bool:
+    with open(path, "rb") as file:
+        return b"\0" not in file.read(4096)
+
+
+def _link(path: str, *places: Path) -> Path | None:
+    for place in places:
+        with suppress(OSError):
+            os.link(path, place, follow_symlinks=False)
+            return place
+    return None
+
+
+def _put_back(path: str, kept: str, clash: Clash, *, is_copy: bool, is_in_use: bool) -> str | None:
+    """Put one file or empty folder back. Return a warning, "" if there is no difference, or None if nothing changed."""
+    if not kept:
+        os.makedirs(path, exist_ok=True)
+        return None
+    if not os.path.lexists(kept):  # an interrupted call has moved it already
+        return None
+    if not os.path.lexists(path):
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        shutil.move(kept, path)
+        return ""
+    if clash is Clash.DISCARD or os.path.samestat(os.lstat(path), os.lstat(kept)):
+        return None
+    if os.path.islink(path) or os.path.islink(kept) or os.path.isdir(path):
+        is_same = os.path.islink(path) and os.path.islink(kept) and os.readlink(path) == os.readlink(kept)
+        return None if is_same else _keep_both(path, kept, is_in_use=False)
+    if clash is Clash.CONTINUE and is_text(kept):
+        return _continue(path, kept, is_copy=is_copy)
+    if not is_in_use and filecmp.cmp(path, kept, shallow=False):
+        return None
+    return _keep_both(path, kept, is_in_use=is_in_use)
+
+
+def _continue(path: str, kept: str, *, is_copy: bool) -> str | None:
+    """Give a log its old lines, followed by the new ones without the header that both have.
+
+    The result has the original inode, because another worker may have it open.
+    """
+    with open(path, "rb") as new, open(kept, "rb") as old:
+        while (line := new.readline()) == (old_line := old.readline()) and line:
+            pass
+        if is_copy and not old_line:
+            return None
+        added = (line + new.read()).replace(b"\0", b"")  # a writer that keeps its offset leaves a hole
+        added = b"" if old_line.startswith(added) else added
+    if is_copy:
+        with open(path, "r+b") as log, open(kept, "rb") as old:
+            shutil.copyfileobj(old, log, PIECE_BYTES)
+            log.write(added)
+            log.truncate()
+    else:
+        with open(kept, "ab") as original:
+            original.write(added)
+        shutil.move(kept, path)
+    return f"{shown(path)} is continued, and also has the lines of the repeated set-up" if added else ""
+
+
+def _keep_both(path: str, kept: str, *, is_in_use: bool) -> str:
+    label = "earlier" if is_in_use else "set-up"
+    other = next(name for n in itertools.count(1) if not os.path.lexists(name := f"{path}.{label}-{n}"))
+    if is_in_use:
+        shutil.move(kept, other)
+        return f"the script has begun {shown(path)} anew; what training had written there is now in {shown(other)}"
+    os.rename(path, other)
+    shutil.move(kept, path)
+    return f"a repeated set-up has written {shown(path)}; that version is now {shown(other)}, and training's is back"

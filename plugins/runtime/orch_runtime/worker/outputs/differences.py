@@ -1,0 +1,97 @@
+"""Warnings about files that may differ from those of the undisturbed script, derived from the job's record."""
+
+import linecache
+import os
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator
+
+from orch_core.contracts.ids import MAIN
+from orch_runtime.local.kept_files import shown
+from orch_runtime.local.own_code import is_installed_file, is_orch_module
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
+
+NAMED = 8  # paths in a message
+OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
+GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
+
+
+def listed(paths: Iterable[str]) -> str:
+    """Return paths for a message. Of many paths, those that share a folder are replaced by it."""
+    names = sorted({*map(shown, paths)})
+    while len(names) > NAMED and (depth := max(name.strip("/").count("/") for name in names)):
+        names = sorted({os.path.dirname(name) if name.strip("/").count("/") == depth else name for name in names})
+    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+
+
+def is_of_tool(record: OutputRecord, path: str) -> bool:
+    """Return whether `path` is in a library's cache or settings, which are neither hidden nor warned of."""
+    return OF_TOOLS.search(f"{path.removeprefix(record.root)}/") is not None
+
+
+def main_only_files(record: OutputRecord, use: Use) -> list[str]:
+    """Return the files that the main worker has used in this way, and that no other worker writes directly."""
+    return [path for path in record.paths(use, MAIN) if _writers(record, path) == [MAIN]]
+
+
+def of_several_writers(record: OutputRecord) -> Iterator[str]:
+    """Yield warnings about files that a framework's script writes on several workers, which all see all samples."""
+    writers = {path: _writers(record, path) for path in record.paths(Use.DIRECT)}
+    shared = [path for path, slots in writers.items() if len(slots) > 1]
+    if shared and (test := _group_test()):
+        yield (
+            f"several workers write {listed(shared)}. There is no process group, so a test like that in {test} is true "
+            f"on every worker: ask the framework for the main process, or use `orch torchrun`"
+        )
+    elif logs := [path for path in shared if Use.LOG in record.use_of(path)]:
+        yield f"several workers write {listed(logs)}, so lines may be there twice: write only on the main process"
+    copies = {
+        one
+        for path, slots in writers.items()
+        if len(slots) == 1 and slots != [MAIN]
+        for twin in _with_rank_zero(path, slots[0][1:])
+        if writers.get(twin) == [MAIN]
+        for one in (path, twin)
+    }
+    if copies:
+        yield (
+            f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have each "
+            f"sample several times: use only those of rank 0, or use `orch torchrun`"
+        )
+
+
+def second_folders(record: OutputRecord, created: Collection[str]) -> list[str]:
+    """Return the folders that a later set-up has `created` and training has used, and their earlier neighbours."""
+    written = [path for path in record.paths(Use.WRITTEN) if not is_of_tool(record, path)]
+    used = {folder for path in written for folder in folders_above(path)} | {*record.paths(Use.DECLARED)}
+    new = {path for path in used.intersection(created) if os.path.dirname(path) not in created and os.listdir(path)}
+    parents = {*map(os.path.dirname, new)}
+    earlier = {path for path in record.paths(Use.CREATED_IN_SETUP | Use.FOLDER) if os.path.dirname(path) in parents}
+    return sorted(new | (earlier & used)) if earlier - new else []
+
+
+def _writers(record: OutputRecord, path: str) -> list[str]:
+    return sorted(slot for slot, use in record.uses[path].items() if Use.DIRECT in use)
+
+
+def _with_rank_zero(path: str, rank: str) -> Iterator[str]:
+    """Yield the paths in which one number that equals `rank` is replaced by 0."""
+    for match in re.finditer(r"\d+", path):
+        if match[0].lstrip("0") == rank:
+            yield from (path[: match.start()] + zero + path[match.end() :] for zero in {"0", "0" * len(match[0])})
+
+
+def _group_test() -> str:
+    """Return the place and the text of the script's first line that asks `torch.distributed` for the rank, or ""."""
+    main = vars(sys.modules["__main__"])
+    functions = (getattr(value, "__module__", None) for name, value in main.items() if name == "main")
+    packages = {name.partition(".")[0] for name in (main.get("__package__"), *functions) if name}
+    for name, module in sorted(sys.modules.copy().items()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if not isinstance(file, str) or is_orch_module(name):
+            continue
+        if name.partition(".")[0] in packages or not is_installed_file(file):
+            for number, line in enumerate(linecache.getlines(file), 1):
+                if GROUP_TEST.search(line):
+                    return f"{os.path.basename(file)}:{number} (`{line.strip()}`)"
+    return ""

@@ -1,0 +1,151 @@
+"""The file operations of this process, reported just before they happen.
+
+An audit hook (PEP 578) sees the calls of `open`, `os`, `pathlib` and `shutil` alike, and does not change them.
+`torch.save` opens its file in C++, so it is wrapped. Other native writers and child processes are not seen.
+"""
+
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+import torch
+
+from orch_runtime.patch_registry import Patch
+
+PATCH = Patch(
+    "sys.addaudithook",
+    "torch.serialization._open_zipfile_writer",
+    reason="Records which files the script writes, so that code which runs again cannot destroy them.",
+    off="--no-integrations",
+)
+SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/pts/", "/dev/tty", "/memfd:")
+
+
+class Operation(StrEnum):
+    READ = "read"
+    TRUNCATE = "truncate"
+    APPEND = "append"
+    WRITE = "write"  # opens or creates a file in any other way
+    REMOVE = "remove"
+    RENAME = "rename"
+    MAKE_FOLDER = "make folder"
+
+
+class FileEvent(NamedTuple):
+    """One file operation.
+
+    Attributes:
+        path: The absolute path. Its links are resolved, except in a read, which must stay cheap.
+        given: The absolute path as a read of it would be reported.
+        source: The old name in a rename.
+        is_descriptor: Whether the call is `os.open`, with which libraries make locks and temporary files.
+    """
+
+    operation: Operation
+    path: str
+    given: str = ""
+    source: str = ""
+    is_descriptor: bool = False
+
+
+# For each audit event: its operation, and the positions of its path and of that path's directory descriptor.
+_EVENTS: dict[str, tuple[Operation, int, int | None]] = {
+    "open": (Operation.WRITE, 0, None),
+    "os.truncate": (Operation.TRUNCATE, 0, None),
+    "os.remove": (Operation.REMOVE, 0, 1),
+    "os.rmdir": (Operation.REMOVE, 0, 1),
+    "os.rename": (Operation.RENAME, 1, 3),
+    "os.mkdir": (Operation.MAKE_FOLDER, 0, 2),
+    "os.link": (Operation.WRITE, 1, 3),
+    "os.symlink": (Operation.WRITE, 1, 2),
+}
+
+_listeners: list[Callable[[FileEvent], None]] = []
+_thread = threading.local()
+_is_installed = False
+
+
+@contextmanager
+def listening(listener: Callable[[FileEvent], None]) -> Iterator[None]:
+    """Call `listener` before each file operation of the script's threads. If it raises, the operation fails."""
+    global _is_installed
+    if not _is_installed:
+        _is_installed = True
+        PATCH.hook(sys.addaudithook, _audit)
+        if hasattr(torch.serialization, "_open_zipfile_writer"):
+            PATCH.wrap(torch.serialization, "_open_zipfile_writer", _open_for_torch)
+        os.register_at_fork(after_in_child=_listeners.clear)
+    _listeners.append(listener)
+    try:
+        yield
+    finally:
+        if listener in _listeners:
+            _listeners.remove(listener)
+
+
+@contextmanager
+def unobserved() -> Iterator[None]:
+    """Mark this thread's file operations as orch's own, which are neither reported nor affected by hiding."""
+    before, _thread.is_unobserved = getattr(_thread, "is_unobserved", False), True
+    try:
+        yield
+    finally:
+        _thread.is_unobserved = before
+
+
+def is_observed() -> bool:
+    return not (getattr(_thread, "is_unobserved", False) or threading.current_thread().name.startswith("orch-"))
+
+
+def located(path: str) -> str:
+    """Return an absolute path in which the links among the folders are resolved, but not the last name."""
+    folder, name = os.path.split(path.rstrip("/") or "/")
+    return os.path.normpath(os.path.join(os.path.realpath(folder), name))
+
+
+def _open_for_torch(original: Callable[..., Any], file: Any, *args: Any, **options: Any) -> Any:
+    if isinstance(file, str | os.PathLike):
+        _audit("open", (file, "w", os.O_WRONLY | os.O_TRUNC))
+    return original(file, *args, **options)
+
+
+def _audit(name: str, args: tuple[Any, ...]) -> None:
+    if name in _EVENTS and _listeners:  # keep this function short: even `id()` calls it
+        _report(name, args)
+
+
+def _report(name: str, args: tuple[Any, ...]) -> None:
+    if not is_observed() or (name == "open" and isinstance(args[0], int)):
+        return
+    with unobserved():
+        try:
+            event = _event_of(name, args)
+        except (OSError, TypeError, ValueError):  # the script gets the error of its own call
+            return
+        if not event.path.startswith(SYSTEM) and "/__pycache__" not in event.path:
+            for listener in [*_listeners]:
+                listener(event)
+
+
+def _event_of(name: str, args: tuple[Any, ...]) -> FileEvent:
+    operation, path_at, folder_at = _EVENTS[name]
+    path = _path(args[path_at], None if folder_at is None else args[folder_at])
+    given = os.path.abspath(path)
+    if name == "open":
+        if not (flags := args[2]) & (os.O_WRONLY | os.O_RDWR | os.O_CREAT):
+            return FileEvent(Operation.READ, given)
+        operation = Operation.TRUNCATE if flags & os.O_TRUNC else Operation.APPEND if flags & os.O_APPEND else operation
+    if folder_at is None:
+        return FileEvent(operation, os.path.realpath(path), given, is_descriptor=args[1] is None)
+    source = located(_path(args[0], args[2])) if operation is Operation.RENAME else ""
+    return FileEvent(operation, located(path), given, source)
+
+
+def _path(path: Any, folder: int | None) -> str:
+    if isinstance(path, int):
+        return os.readlink(f"/proc/self/fd/{path}")
+    return os.path.join("" if folder is None or folder < 0 else _path(folder, None), os.fsdecode(path))

@@ -1,0 +1,167 @@
+"""The main worker's record of what a block of code has done to files, and the safe repetition of that block.
+
+A block is a statement that only the main worker runs, or the script's end. Running it again gives the same files if it
+has not changed its own inputs. So it is not repeated once it has moved a file that it did not write, or has changed or
+deleted one that it had read. Two other effects are repaired:
+
+* Bytes that both attempts have appended are kept once.
+* A repetition may delete more than the first attempt, because it finds the unfinished save in a listing. What it
+  deletes before it reaches the first attempt's last operation is put back.
+"""
+
+import json
+import os
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from orch_runtime.local.kept_files import Clash, shown
+from orch_runtime.worker.outputs.differences import listed
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, size_of
+from orch_runtime.worker.outputs.open_writers import OpenWriters
+
+END = "the script's end"
+APPENDS_KEPT, READS_KEPT = 64, 100_000
+COMPARED_BYTES = 16 << 20
+
+
+@dataclass
+class Attempt:
+    """The effects of one run of a block so far."""
+
+    name: str = ""
+    step: int = -1
+    run: float = 0.0  # the Unix time at which the job's run started
+    sizes: dict[str, int] = field(default_factory=dict)  # of logs, before the block
+    last: str = ""  # the newest operation and its path
+    obstacle: str = ""  # why the block cannot be repeated
+
+
+class InterruptedBlock:
+    """The record of the present block, one line in `file`, and that of the last main worker.
+
+    Attributes:
+        earlier: The last main worker's newest attempt.
+        present: This worker's attempt, while a block runs.
+        logged_at: The last step after which a main worker has appended to a log.
+    """
+
+    def __init__(
+        self,
+        file: Path,
+        run: float,
+        keeper: FileKeeper,
+        writers: OpenWriters,
+        warn: Callable[[str], None],
+        *,
+        first_run: float,
+    ) -> None:
+        self._path, self._run, self._keeper, self._writers, self._warn = file, run, keeper, writers, warn
+        self.earlier, self.logged_at = Attempt(run=run), -1
+        with suppress(OSError, ValueError):
+            fields, logged_at, root = json.loads(file.read_bytes().partition(b"\n")[0])
+            if fields["run"] >= first_run and root == os.getcwd():
+                self.earlier, self.logged_at = Attempt(**fields), logged_at
+        self.present: Attempt | None = None
+        self._root, self._began_at = os.getcwd(), 0.0
+        self._file: int | None = None
+        self._read, self._written = set[str](), set[str]()
+        self._repeated: dict[str, tuple[int, int]] = {}  # the bytes that the first attempt has appended to each log
+        self._awaited = ""  # the first attempt's last operation, until the repetition has reached it
+
+    def obstacle(self, name: str, step: int) -> str:
+        """Return why a block must not run again, or ""."""
+        return self.earlier.obstacle if (self.earlier.name, self.earlier.step) == (name, step) else ""
+
+    def begin(self, name: str, step: int) -> None:
+        self.present, self._began_at = Attempt(name, step, self._run, self._writers.sizes), time.time()
+        self._read, self._written = set(), set()
+        if (self.earlier.name, self.earlier.step) == (name, step):
+            self.present = replace(self.earlier, run=self._run, sizes=self.present.sizes | self.earlier.sizes)
+            self._repeated = {path: (size, size_of(path)) for path, size in self.earlier.sizes.items()}
+            self._awaited = self.earlier.last
+        if self.present.sizes:
+            self._write()
+
+    def observe(self, event: FileEvent) -> None:
+        attempt, path, operation = self.present, event.path, event.operation
+        if attempt is None or event.is_descriptor:
+            return
+        if operation is Operation.READ:
+            if path not in self._written and len(self._read) < READS_KEPT:
+                self._read.add(path)
+            return
+        if self._awaited and operation is Operation.REMOVE and path not in self._written:
+            self._keeper.keep(path, Clash.DISCARD)
+        attempt.obstacle = attempt.obstacle or self._obstacle_in(event)
+        if operation is Operation.APPEND and path not in self._written:
+            attempt.sizes.setdefault(path, size_of(path))
+        elif operation not in (Operation.APPEND, Operation.MAKE_FOLDER):
+            attempt.sizes.pop(path, None)
+            self._repeated.pop(path, None)
+            self._written |= {path, event.given}
+        elif not os.path.lexists(path):
+            self._written.add(path)
+        if self._awaited in ("", f"{operation} {path}"):
+            attempt.last, self._awaited = f"{operation} {path}", ""
+        self._write()
+
+    def end(self) -> None:
+        """Finish the present block, and repair what its repetition has done twice."""
+        if (attempt := self.present) is None:
+            return
+        if (paths := self._keeper.put_back()) and (self._awaited or attempt.name == END):
+            self._warn(f"{attempt.name} has run twice, and has deleted {listed(paths)}; orch has put that back")
+        if self._repeated:
+            with self._writers.rewritten(self._repeated):
+                doubled = [path for path, span in self._repeated.items() if not _drop_repetition(path, *span)]
+            if doubled:
+                self._warn(f"{attempt.name} has run twice, so {listed(doubled)} may have its lines twice")
+        self.present, self._repeated, self._awaited = None, {}, ""
+
+    def note_log(self, step: int) -> None:
+        if step != self.logged_at:
+            self.logged_at = step
+            self._write()
+
+    def _obstacle_in(self, event: FileEvent) -> str:
+        assert self.present is not None
+        if event.operation is Operation.APPEND and len(self.present.sizes) >= APPENDS_KEPT:
+            self._written.add(event.path)
+            return f"it had appended to more than {APPENDS_KEPT} files"
+        if event.source and event.source not in self._written:
+            with suppress(OSError):
+                if os.path.isdir(event.source) or os.lstat(event.source).st_mtime < self._began_at:
+                    return f"it had already moved {shown(event.source)} to {shown(event.path)}"
+        was_read = not self._read.isdisjoint((event.path, event.given))
+        if (was_read and not os.path.isdir(event.path)) or (event.operation is Operation.WRITE and size_of(event.path)):
+            return f"it had already changed {shown(event.path)}, which it reads"
+        return ""
+
+    def _write(self) -> None:
+        line = json.dumps([vars(self.present or Attempt(run=self._run)), self.logged_at, self._root])
+        with suppress(OSError):  # a full disk does not end training
+            if self._file is None:
+                self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                weakref.finalize(self, os.close, self._file)
+            os.pwrite(self._file, f"{line}\n".encode(), 0)
+
+
+def _drop_repetition(path: str, start: int, stop: int) -> bool:
+    """Remove the bytes from `start` to `stop` if the same bytes follow them. Return False if others follow."""
+    if stop <= start or size_of(path) <= stop:
+        return True
+    if size_of(path) - start > COMPARED_BYTES:
+        return False
+    with open(path, "r+b") as file:
+        file.seek(start)
+        first, second = file.read(stop - start), file.read()
+        if is_repeated := second.startswith(first):
+            file.seek(start)
+            file.write(second)
+            file.truncate()
+    return is_repeated

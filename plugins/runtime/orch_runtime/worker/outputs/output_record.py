@@ -1,0 +1,173 @@
+"""The job's record of the paths that its script has written, which later workers and resumed runs read.
+
+Each slot appends JSON lines to a file of its own, because appends from several hosts are not atomic on NFS. Paths in
+the working directory are stored relative to it, so that the record also fits a copy of the project.
+"""
+
+import json
+import math
+import os
+import re
+import stat
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import IntFlag, auto
+from pathlib import Path
+from typing import Any
+
+from orch_core.contracts.ids import MAIN
+
+PATHS_KEPT = 20_000  # beyond that, the folders of further paths are recorded, up to twice as many
+CLOCK_LAG_S = 0.02  # the kernel stamps files with a coarse clock
+FILE = re.compile(r"paths-(?P<run>\d+)-(?P<slot>.+)\.jsonl")
+
+
+class Use(IntFlag):
+    """The ways in which a slot has used a path. The values are stored."""
+
+    NONE = 0
+    CREATED_IN_SETUP = auto()
+    WRITTEN_IN_SETUP = auto()
+    FOLDER = auto()  # an output folder: what appears in it during training counts as training's
+    DECLARED = auto()  # the output folder of a framework
+    CREATED = auto()  # during or after training, like all that follow
+    WRITTEN = auto()
+    LOG = auto()  # appended to, or kept open between steps
+    HELD = auto()  # kept open between steps
+    DIRECT = auto()  # by the script's thread, and not through `run.once` or `run.save`
+    UNWATCHED = auto()  # directly, during training, and in code that no successor would repeat
+    APPENDED_AT_END = auto()
+    MOVED_AT_END = auto()  # the new name of training's output
+
+
+class OutputRecord:
+    """One process's copy of the record.
+
+    Attributes:
+        uses: For each path, how each slot has used it.
+        barriers: For each path that a set-up has created, how often it had met the other workers by then.
+        began_at: The Unix time at which the first of the recorded runs started.
+        trained_at: The Unix time at which training first began.
+        is_adapted: Whether a framework's adapter runs the script.
+    """
+
+    def __init__(self, folder: Path, slot: str, started_at: float, *, resumes: bool) -> None:
+        self._folder, self._run, self._resumes = folder, str(int(started_at * 1000)), resumes
+        self.slot, self.root = slot, os.getcwd()
+        self.uses: dict[str, dict[str, Use]] = {}
+        self.barriers: dict[str, int] = {}
+        self.began_at, self.trained_at, self.is_adapted = started_at, math.inf, False
+        self._setups: list[tuple[float, float]] = []  # the times between which a main worker has run its set-up
+        self._read_bytes: dict[str, int] = defaultdict(int)
+
+    def forget_other_runs(self) -> None:
+        """Delete the records of earlier jobs of this name, unless this run resumes one."""
+        for name, run, _ in [] if self._resumes else self._files():
+            if run != self._run:
+                with suppress(OSError):
+                    os.unlink(self._folder / name)
+
+    def refresh(self) -> None:
+        """Read what other processes have recorded since the last call."""
+        for name, run, slot in self._files():
+            if not (self._resumes or run == self._run):
+                continue
+            self.began_at = min(self.began_at, int(run) / 1000)
+            with suppress(OSError), open(self._folder / name, "rb") as file:
+                file.seek(self._read_bytes[name])
+                for line in (line for line in file if line.endswith(b"\n")):
+                    self._read_bytes[name] += len(line)
+                    with suppress(ValueError):  # torn by a full disk
+                        self._apply(slot, json.loads(line))
+
+    def add(self, path: str, use: Use, barriers: int = 0) -> None:
+        if path not in self.uses and len(self.uses) >= PATHS_KEPT:
+            if len(self.uses) >= 2 * PATHS_KEPT or (Use.FOLDER not in use and Use.WRITTEN not in use):
+                return
+            path, use = path if Use.FOLDER in use else os.path.dirname(path), Use.FOLDER
+        if use not in self.use_of(path, self.slot):
+            self._write({"path": path.removeprefix(f"{self.root}/"), "use": use, "barriers": barriers})
+
+    def add_setup(self, began_at: float) -> None:
+        """Record that this process has run its set-up from `began_at` until now."""
+        if self.slot == MAIN or not self._setups:
+            self._write({"setup": [began_at, time.time()], "is_adapted": self.is_adapted})
+
+    @property
+    def has_trained(self) -> bool:
+        return self.trained_at < math.inf
+
+    def add_earlier_training(self, trained_at: float) -> None:
+        """Record when a framework began to train, for a job whose record is lost or older than this format."""
+        self.refresh()
+        if not self.has_trained:
+            self._write({"setup": [trained_at, trained_at], "is_adapted": True})
+
+    def use_of(self, path: str, slot: str | None = None) -> Use:
+        """Return how one slot has used `path`, or by default all of them."""
+        found = Use.NONE
+        for user, use in [*self.uses.get(path, {}).items()]:
+            found |= use if slot in (None, user) else Use.NONE
+        return found
+
+    def paths(self, use: Use, slot: str | None = None) -> list[str]:
+        """Return the existing paths that have all flags of `use`."""
+        return sorted(path for path in [*self.uses] if use in self.use_of(path, slot) and os.path.lexists(path))
+
+    def is_output(self, path: str, before: float) -> bool:
+        """Return whether `path` exists, and training has written it.
+
+        A file of an unseen writer counts if it is in a folder that training has created. It also counts if it has
+        appeared in an output folder during training, and earlier than the Unix time `before`.
+        """
+        try:
+            status = os.lstat(path)
+        except OSError:
+            return False
+        use, above = self.use_of(path), [self.use_of(folder) for folder in folders_above(path)]
+        if Use.WRITTEN in use or any(Use.CREATED in one for one in above):
+            return True
+        if stat.S_ISDIR(status.st_mode) or not any(Use.FOLDER in one for one in above):
+            return False
+        setups = [*self._setups, (before, math.inf)]
+        is_from_setup = any(begin - CLOCK_LAG_S <= status.st_mtime <= end for begin, end in setups)
+        return status.st_mtime > self.trained_at and not is_from_setup and Use.WRITTEN_IN_SETUP not in use
+
+    def _files(self) -> list[tuple[str, str, str]]:
+        try:
+            matches = map(FILE.fullmatch, os.listdir(self._folder))
+        except OSError:
+            return []
+        return [(match[0], match["run"], match["slot"]) for match in matches if match]
+
+    def _write(self, entry: dict[str, Any]) -> None:
+        self._apply(self.slot, entry)
+        with suppress(OSError):  # a full disk does not end training
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            with open(self._folder / f"paths-{self._run}-{self.slot}.jsonl", "a") as file:
+                file.write(f"{json.dumps(entry)}\n")
+
+    def _apply(self, slot: str, entry: dict[str, Any]) -> None:
+        if "setup" in entry:
+            self._setups.append((entry["setup"][0], entry["setup"][1]))
+            self.trained_at = min(self.trained_at, entry["setup"][1])
+            self.began_at = min(self.began_at, self.trained_at)
+            self.is_adapted |= entry["is_adapted"]
+            return
+        path, use = os.path.join(self.root, entry["path"]), Use(entry["use"])
+        users = self.uses.setdefault(path, {})
+        users[slot] = users.get(slot, Use.NONE) | use
+        if Use.CREATED_IN_SETUP in use:
+            self.barriers.setdefault(path, entry["barriers"])
+
+
+def folders_above(path: str) -> Iterator[str]:
+    """Yield the folders that contain an absolute path, from the nearest one outwards."""
+    while (folder := os.path.dirname(path)) != path:
+        yield (path := folder)
+
+
+def is_within(path: str, folder: str) -> bool:
+    return f"{path}/".startswith(f"{folder}/")

@@ -1,0 +1,147 @@
+"""The preservation of training's files while the script's set-up runs, as it does again on each new worker.
+
+Every call has its usual effect. A file that training has written is set aside before a call deletes or overwrites it,
+and put back when the set-up ends. All other files, such as those in a scratch folder, are left to the script.
+"""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+
+from orch_runtime.local.kept_files import Clash, shown
+from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in, size_of
+from orch_runtime.worker.outputs.hidden_paths import HiddenPaths
+from orch_runtime.worker.outputs.output_record import PATHS_KEPT, OutputRecord, Use, folders_above, is_within
+
+DESTRUCTIVE = (Operation.TRUNCATE, Operation.REMOVE, Operation.RENAME)
+
+
+class RepeatedSetup:
+    """The observer of one process's set-up. `is_own` tells orch's own paths from the script's.
+
+    Attributes:
+        barriers: How often the set-up has met the main worker.
+        created: The paths that it has created, and that no earlier set-up had.
+    """
+
+    def __init__(
+        self, record: OutputRecord, keeper: FileKeeper, warn: Callable[[str], None], is_own: Callable[[str], bool]
+    ) -> None:
+        self._record, self._keeper, self._warn, self._is_own = record, keeper, warn, is_own
+        self.began_at, self.barriers, self.created = time.time(), 0, set[str]()
+        self._hidden: HiddenPaths | None = None
+        self._read: set[str] = set()
+        self._changed: set[str] = set()
+        self._appended: dict[str, int] = {}  # the earlier sizes of the job's files
+
+    def is_output(self, path: str) -> bool:
+        """Return whether the job's training has written `path`."""
+        self._record.refresh()
+        return self._record.is_output(path, self.began_at)
+
+    def observe(self, event: FileEvent) -> None:
+        path, operation = event.path, event.operation
+        if operation is Operation.READ:
+            if path in self._record.uses:
+                self._read.add(path)
+            return
+        if self._hidden is not None and self._hidden.reveal(path) and not os.path.isdir(path):
+            self._make_absent(event)
+        elif operation in DESTRUCTIVE and os.path.lexists(path) and self.is_output(path):
+            self._keeper.keep(path, self._clash(path), copies=operation is Operation.TRUNCATE)
+        elif operation is Operation.APPEND and path not in self._changed and not event.is_descriptor:
+            is_known = self._record.use_of(path, self._record.slot) and not differences.is_of_tool(self._record, path)
+            if is_known and (size := size_of(path)):
+                self._appended[path] = size
+        if operation is Operation.RENAME:
+            self._keep_moved(event)
+        if operation is not Operation.REMOVE:
+            self._note(event)
+        if operation in DESTRUCTIVE:
+            self._appended.pop(path, None)
+
+    def put_back(self) -> None:
+        """Put back the files that the set-up has deleted or overwritten so far."""
+        if paths := self._keeper.put_back():
+            text = f"the set-up has deleted or overwritten {differences.listed(paths)}; training's data is back"
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+    def end(self) -> None:
+        """Stop hiding, put the files back, and name those that have this set-up's lines in addition."""
+        if self._hidden is not None:
+            self._hidden.end()
+        self.put_back()
+        if grown := [path for path, size in self._appended.items() if size_of(path) > size]:
+            self._warn(f"the script's set-up has run again, and has appended to {differences.listed(grown)} again")
+
+    def _note(self, event: FileEvent) -> None:
+        use = Use.FOLDER if event.operation is Operation.MAKE_FOLDER else Use.WRITTEN_IN_SETUP
+        has_room = len(self._changed) < PATHS_KEPT // 4  # a set-up that unpacks a data set leaves room for training
+        if not has_room or is_within(self._record.root, event.path):
+            return
+        self._changed.add(event.path)
+        if not os.path.lexists(event.path):
+            use |= Use.CREATED_IN_SETUP
+            self.created.update([] if self._record.use_of(event.path, self._record.slot) else [event.path])
+        self._record.add(event.path, use, self.barriers)
+
+    def _clash(self, path: str) -> Clash:
+        if path in self._read and not self._record.is_adapted:  # a script for orch may trim its log to `run.step`
+            return Clash.DISCARD
+        return Clash.CONTINUE if Use.LOG in self._record.use_of(path) else Clash.KEEP_BOTH
+
+    def _keep_moved(self, event: FileEvent) -> None:
+        moved = [path for path in files_in(event.source) if path not in self._changed and self.is_output(path)]
+        for path in moved:
+            self._keeper.keep(path, (clash := self._clash(path)), copies=clash is Clash.CONTINUE)
+        if moved:
+            self._warn(f"a repeated set-up has moved {shown(event.source)} to {shown(event.path)}; both are kept")
+
+    # ---------------------------------------------------------------- an attempt with hidden output
+
+    def hideable(self, error: str) -> set[str]:
+        """Return the outermost paths of other processes of the job that may have caused `error`.
+
+        Paths that only set-ups have written outside the project and its output folders, such as caches, are left out.
+        """
+        record = self._record
+        record.refresh()
+        outputs = record.paths(Use.WRITTEN)
+        above = {folder for path in outputs for folder in folders_above(path)}
+        found = {path for path in outputs if not differences.is_of_tool(record, path)}
+        for path in record.paths(Use.CREATED_IN_SETUP):
+            places = [path, *filter(record.use_of, folders_above(path))]
+            is_output = any(one in above or one in error or Use.DECLARED in record.use_of(one) for one in places)
+            is_mine = path in self.created and len(record.uses[path]) == 1
+            is_near = (is_output or is_within(path, record.root)) and not differences.is_of_tool(record, path)
+            found.update([path] if (is_near or path in error) and not is_mine else [])
+        for folder in record.paths(Use.DECLARED):
+            found.update(path for path in files_in(folder) if record.is_output(path, self.began_at))
+        return {path for path in found if found.isdisjoint(folders_above(path))}
+
+    def hide(self, roots: set[str]) -> None:
+        """Hide training's output, and what set-ups have created within `roots` and the output folders."""
+
+        def is_jobs(path: str) -> bool:
+            record = self._record
+            if self._is_own(path) or not os.path.lexists(path):
+                return False
+            if self.is_output(path):
+                return not differences.is_of_tool(record, path)
+            places = (path, *folders_above(path))
+            is_inside = any(one in roots or Use.DECLARED in record.use_of(one) for one in places)
+            # After a barrier, a worker may rely on what the main worker has made before it.
+            return is_inside and record.barriers.get(path, -1) >= self.barriers
+
+        self._hidden = HiddenPaths(is_jobs, self._record.began_at)
+        self._hidden.begin()
+
+    def _make_absent(self, event: FileEvent) -> None:
+        """Set a hidden file aside, so that the script's call finds none, as it expects."""
+        path, clash = event.path, Clash.CONTINUE if event.operation is Operation.APPEND else Clash.DISCARD
+        self._keeper.keep(path, self._clash(path) if self.is_output(path) else clash)
+        if event.operation is not Operation.REMOVE:
+            os.unlink(path)

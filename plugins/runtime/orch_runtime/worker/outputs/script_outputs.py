@@ -1,0 +1,359 @@
+"""A worker's watch over the files that its script writes, from the script's first line to its last."""
+
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import MAIN, slot_and_incarnation
+from orch_runtime.local.kept_files import Clash, KeptFiles, is_text, link_folder, outputs_folder, shown
+from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs.differences import listed
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, size_of
+from orch_runtime.worker.outputs.interrupted_block import END, InterruptedBlock
+from orch_runtime.worker.outputs.open_writers import OpenWriters
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
+from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
+from orch_runtime.worker.settings import WorkerSettings
+
+OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
+CHECKED_STEPS = (100, 10_000)  # at which the main worker looks for other writers, so that the user learns of them early
+
+
+class IncompleteEnd(OrchError):
+    """The error of a job whose main worker has died in the script's end, which cannot safely run again."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptPosition:
+    """The queries by which the watch learns where the script is."""
+
+    step: Callable[[], int]
+    has_reached_loops: Callable[[], bool]
+    is_fast_forwarding: Callable[[], bool]
+    is_training: Callable[[], bool]
+
+
+class ScriptOutputs:
+    """The observer of a worker's file operations. Its methods do nothing outside of `watched`.
+
+    Args:
+        warn: Reports a file that may differ.
+        restart: Ends the process, so that the slot's next one starts.
+
+    Attributes:
+        may_be_adapted: Whether the script has imported a framework, and has not called ``orch.init()``.
+    """
+
+    def __init__(
+        self,
+        setting: WorkerSettings,
+        position: ScriptPosition,
+        warn: Callable[[str], None],
+        restart: Callable[[str], NoReturn],
+    ) -> None:
+        self._setting, self._position, self._warn, self._restart = setting, position, warn, restart
+        self.may_be_adapted = False
+        self._is_watching = self._has_main_gap = False
+        self._manner = Use.DIRECT | Use.UNWATCHED  # of the script thread's writes
+        self._is_in_setup = True
+        self._block: InterruptedBlock | None = None  # on the main worker
+        self._writers = OpenWriters()
+        self._earlier: dict[str, Use] = {}  # the uses by this slot's earlier processes that are still to be handled
+
+    @contextmanager
+    def watched(self) -> Iterator[None]:
+        """Run the script in this context. Raises IncompleteEnd."""
+        if self._setting.folder is None or not self._setting.spec.integrations:
+            yield
+            return
+        self._start(self._setting.folder)
+        process = os.getpid()
+        with listening(self._observe):
+            try:
+                yield
+            except (Exception, SystemExit) as error:
+                if os.getpid() == process and not isinstance(error, OrchError):
+                    self.retry_setup(traceback.format_exception_only(error)[0].strip())
+                raise
+            else:
+                self.retry_setup("the script has ended without training", only_if_trained=True)
+            finally:
+                if os.getpid() == process:
+                    self._stop()
+
+    def _start(self, job_folder: Path) -> None:
+        setting, spec = self._setting, self._setting.spec
+        folder, run = outputs_folder(job_folder, spec.name), setting.started_at
+        slot, incarnation = slot_and_incarnation(setting.worker)
+        name = f"{slot}:{setting.local_rank}" if setting.local_rank else str(slot)
+        store = spec.checkpoint_url(str(job_folder.parent)).removeprefix("file://") if spec.checkpoint else folder
+        self._store, self._folders = os.path.realpath(store), [*map(os.path.realpath, (job_folder, folder.parent))]
+        self._folder = folder
+        self._record = record = OutputRecord(folder, name, run, resumes=bool(spec.resume))
+        record.forget_other_runs()
+        record.refresh()
+        self._earlier = {path: uses[name] for path, uses in record.uses.items() if name in uses}
+        self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder.name}/{name}/", record, self._writers, self._warn)
+        self._keeper.adopt(from_all=False)
+        self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
+        self._setup.put_back()
+        if name == MAIN:
+            self._is_later_main, self._has_main_gap = bool(self._earlier), incarnation > 1
+            self._block = InterruptedBlock(
+                folder / "block", run, self._keeper, self._writers, self._warn, first_run=record.began_at
+            )
+            if (earlier := self._block.earlier).name == END and earlier.run == run and earlier.obstacle:
+                raise IncompleteEnd(
+                    f"training is complete, but the main worker has died in the code after it. orch does not run that "
+                    f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
+                )
+        self._retry = SetupRetry(folder / f"retry-{name}", run)
+        if self._retry.remedy is Remedy.HIDE_OUTPUT:
+            self._setup.hide(self._setup.hideable(self._retry.error))
+        self._is_watching = True
+
+    @unobserved()
+    def _stop(self) -> None:
+        if self._is_in_setup:
+            self._setup.end()
+        else:
+            self._flush()
+            if self._block is not None:
+                self._block.end()
+                self._report_second_folders()
+            self._keeper.put_back()
+            self._report_writers()
+        self._is_watching = False
+
+    def _is_own(self, path: str) -> bool:
+        return any(is_within(path, folder) for folder in (self._store, *self._folders))
+
+    # ---------------------------------------------------------------- the set-up
+
+    @property
+    def has_real_clock(self) -> bool:
+        """Whether the last set-up of this slot has failed, perhaps because a name with the job's time was taken."""
+        return self._is_watching and self._retry.remedy is Remedy.REAL_CLOCK
+
+    def declare_adapted(self) -> None:
+        if self._is_watching:
+            self._record.is_adapted = True
+
+    @unobserved()
+    def declare_folder(self, folder: str, trained_at: float | None) -> None:
+        """Record a framework's output folder. `trained_at` is when training first began, in case the record is lost."""
+        if self._is_watching and not is_within(self._record.root, path := os.path.realpath(folder)):
+            self._record.add(path, Use.FOLDER | Use.DECLARED)
+            if trained_at is not None and self._setting.spec.resume:
+                self._record.add_earlier_training(trained_at)
+
+    @unobserved()
+    def link_folder(self, name: str, target: str) -> None:
+        """Make `name` a link to the folder `target` until the job ends, unless `name` exists."""
+        if self._is_watching:
+            link_folder(self._folder, name, target)
+
+    def note_barrier(self) -> None:
+        """Record that the set-up has met the main worker."""
+        if self._is_watching:
+            self._setup.barriers += 1
+
+    @unobserved()
+    def is_output(self, path: str) -> bool:
+        """Return whether this job's training has written `path`, and the set-up sees it."""
+        is_visible = self._is_watching and self._retry.remedy is not Remedy.HIDE_OUTPUT
+        return is_visible and self._setup.is_output(os.path.realpath(path))
+
+    @unobserved()
+    def put_back(self) -> None:
+        """Put back now what the set-up has deleted or overwritten so far."""
+        if self._is_watching and self._is_in_setup:
+            self._setup.put_back()
+
+    @unobserved()
+    def retry_setup(self, error: str, *, only_if_trained: bool = False) -> None:
+        """Restart this worker with the job's output hidden, if that may help a framework's set-up. Otherwise return."""
+        if not (self._is_watching and self._is_in_setup):
+            return
+        if not (self._record.is_adapted or (self.may_be_adapted and not only_if_trained)):
+            return
+        if (paths := self._setup.hideable(error)) and self._retry.fail(error):
+            self._stop()
+            text = f"the set-up of {self._setting.worker} has met this job's own files ({error})"
+            print(f"orch: {text}. It runs once more, and will not see {listed(paths)}", file=sys.stderr, flush=True)
+            self._restart(text)
+
+    # ---------------------------------------------------------------- training
+
+    def advance(self) -> None:
+        """Flush the script's logs, and end the set-up once the script runs with the job's state. Call between steps."""
+        if not self._is_watching:
+            return
+        with unobserved():
+            if self._is_in_setup and self._position.is_fast_forwarding():
+                self._setup.put_back()
+            elif self._is_in_setup:
+                self._end_setup()
+            else:
+                self._flush()
+                if self._block is None or self._block.present is None:
+                    self._keeper.put_back()
+                if self._block is not None and self._position.step() in CHECKED_STEPS:
+                    self._report_writers()
+
+    @unobserved()
+    def end_training(self) -> None:
+        if self._is_watching and self._is_in_setup:
+            self._end_setup()
+        if self._is_watching and self._block is not None and self._block.present is None:
+            self._keeper.adopt(from_all=True)  # from a new worker that is still in its set-up
+            self._setup.put_back()
+            self.begin_block(END)
+
+    @contextmanager
+    def for_job(self, *, on_all_workers: bool = False) -> Iterator[None]:
+        """Run code that orch completes itself after a failure: on one worker, or `on_all_workers` like a report."""
+        self._flush()
+        before, self._manner = self._manner, self._manner & (Use.DIRECT if on_all_workers else Use.NONE)
+        try:
+            yield
+        finally:
+            self._flush()
+            self._manner = before
+
+    @unobserved()
+    def begin_block(self, name: str) -> None:
+        """Begin to record a main-only block, or to repeat it if the last main worker has begun it."""
+        if self._is_watching and self._block is not None and not self._is_in_setup:
+            self._flush()
+            self._block.end()
+            self._block.begin(name, self._position.step())
+
+    @unobserved()
+    def end_block(self) -> None:
+        if self._is_watching and self._block is not None:
+            self._flush()
+            self._block.end()
+
+    def obstacle(self, name: str) -> str:
+        """Return why the block that the last main worker has not completed must not run again, or ""."""
+        return "" if self._block is None else self._block.obstacle(name, self._position.step())
+
+    @unobserved()
+    def main_only_files(self, *, unwatched: bool) -> str:
+        """List the files that only the main worker writes. With `unwatched`, list those written outside of blocks."""
+        if not self._is_watching:
+            return ""
+        self._record.refresh()
+        return listed(differences.main_only_files(self._record, Use.UNWATCHED if unwatched else Use.DIRECT))
+
+    def _end_setup(self) -> None:
+        self._writers.find()
+        self._writers.flush()
+        self._setup.end()
+        self._retry.succeed()
+        self._record.add_setup(self._setup.began_at)
+        self._is_in_setup = False
+        for path in self._writers.sizes:
+            if os.path.isfile(path) and not is_text(path):  # a compressor may keep all that training writes
+                self._record.add(path, Use.WRITTEN | Use.HELD)
+        if self._block is None:
+            return
+        step, logs = self._position.step(), self._record.paths(Use.DIRECT | Use.LOG)
+        if self._block.logged_at > step and logs:
+            self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
+        elif self._has_main_gap and not self._record.is_adapted and (files := self.main_only_files(unwatched=True)):
+            self._warn(
+                f"the main worker was replaced before step {step + 1}, so what it writes to {files} and the like may "
+                f"be incomplete: `run.once` and `run.save` write on whichever worker is alive"
+            )
+
+    def _observe(self, event: FileEvent) -> None:
+        if not self._is_watching:
+            return
+        path, is_script = event.path, threading.current_thread() is threading.main_thread()
+        if event.operation is not Operation.READ and self._is_own(path):
+            if is_script and event.operation is Operation.REMOVE and not self._position.has_reached_loops():
+                self._protect_checkpoint(path)
+            return
+        if self._is_in_setup and is_script and self._position.is_training() and not self._position.is_fast_forwarding():
+            self._end_setup()
+        if self._is_in_setup:
+            self._setup.observe(event)
+        elif not differences.is_of_tool(self._record, path):
+            if is_script and self._block is not None:
+                if self._block.present is None and not self._position.is_training():
+                    self.begin_block(END)
+                self._block.observe(event)
+            if event.operation is not Operation.READ:
+                self._observe_training(event, self._manner if is_script and not event.is_descriptor else Use.NONE)
+        if event.operation in OPENS and is_script and not event.is_descriptor:
+            self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
+            if path in self._earlier:
+                self._earlier[path] &= ~Use.HELD
+
+    def _protect_checkpoint(self, path: str) -> None:
+        """Keep the set-up from deleting orch's checkpoints, which other workers may be reading."""
+        if is_within(path, self._store) and path.endswith((".json", ".safetensors")) and self._record.has_trained:
+            self.retry_setup(text := f"it deletes {shown(self._store)}, which has the job's checkpoints")
+            raise ConfigurationError(
+                f"the script's set-up cannot run again, because {text}: choose another --checkpoint"
+            )
+
+    def _observe_training(self, event: FileEvent, manner: Use) -> None:
+        path, operation, is_end = event.path, event.operation, not self._position.is_training()
+        earlier = self._earlier.get(path, Use.NONE)
+        if operation is Operation.REMOVE:
+            if any(Use.MOVED_AT_END in self._earlier.get(one, Use.NONE) for one in (path, *folders_above(path))):
+                self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
+            return
+        if operation is Operation.TRUNCATE and Use.HELD in earlier and size_of(path):
+            self._keeper.keep(path, Clash.KEEP_BOTH, copies=True)  # a log that each process opens at its first step
+        use = Use.WRITTEN if os.path.lexists(path) else Use.WRITTEN | Use.CREATED
+        if operation is Operation.MAKE_FOLDER:
+            if not is_within(self._record.root, path):
+                self._record.add(path, use if Use.CREATED in use else Use.FOLDER)
+            return
+        if is_end and event.source and self._record.use_of(event.source) & (Use.FOLDER | Use.WRITTEN):
+            use |= Use.MOVED_AT_END
+        if is_end and operation is Operation.APPEND and not event.is_descriptor:
+            use |= Use.APPENDED_AT_END
+            if Use.APPENDED_AT_END in earlier and self._block and self._block.earlier.step != self._position.step():
+                self._warn(f"{shown(path)} also has the lines that the script's end appended when the job was stopped")
+        self._note(path, use | manner | (Use.LOG if operation is Operation.APPEND else Use.NONE))
+
+    def _note(self, path: str, use: Use) -> None:
+        if self._block is not None and Use.UNWATCHED in use:
+            if Use.LOG in use:
+                self._block.note_log(self._position.step())
+            if self._block.present is not None:
+                use &= ~Use.UNWATCHED
+        self._record.add(path, use)
+
+    def _flush(self) -> None:
+        if self._is_watching and not self._is_in_setup and self._writers:
+            with unobserved():
+                self._writers.find()
+                for path in self._writers.flush():
+                    self._note(path, Use.WRITTEN | Use.LOG | Use.HELD | self._manner)
+
+    def _report_writers(self) -> None:
+        if self._record.is_adapted:
+            self._record.refresh()
+            for text in differences.of_several_writers(self._record):
+                self._warn(text)
+
+    def _report_second_folders(self) -> None:
+        if self._is_later_main and (folders := differences.second_folders(self._record, self._setup.created)):
+            self._warn(
+                f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
+            )

@@ -1,0 +1,51 @@
+"""The remedies for a set-up that fails because the job's own files already exist.
+
+A failed attempt leaves a note for the next process of its slot. After an ordinary attempt, the next one starts at once
+with the job's output hidden. If that fails too, the failure is reported. An attempt after that gets the real clock, so
+that names with the time are new.
+"""
+
+import json
+from contextlib import suppress
+from enum import StrEnum
+from pathlib import Path
+
+ERROR_LENGTH = 4000
+
+
+class Remedy(StrEnum):
+    NONE = ""
+    HIDE_OUTPUT = "hide output"
+    REAL_CLOCK = "real clock"
+
+
+class SetupRetry:
+    """One slot's note about its last set-up, in the run that started at `run`.
+
+    Attributes:
+        remedy: The remedy for the present attempt.
+        error: The message with which the last attempt failed.
+    """
+
+    def __init__(self, file: Path, run: float) -> None:
+        self._file, self._run = file, run
+        self.remedy, self.error = Remedy.NONE, ""
+        with suppress(OSError, ValueError):
+            noted_run, remedy, error = json.loads(file.read_bytes())
+            if noted_run == run:
+                self.remedy, self.error = Remedy(remedy), error
+
+    def fail(self, error: str) -> bool:
+        """Note the next remedy, and return whether to try it at once instead of reporting `error`."""
+        remedy = Remedy.REAL_CLOCK if self.remedy is Remedy.HIDE_OUTPUT else Remedy.HIDE_OUTPUT
+        try:
+            self._file.parent.mkdir(mode=0o700, exist_ok=True)
+            self._file.write_text(json.dumps([self._run, remedy, error[:ERROR_LENGTH]]))
+        except OSError:  # without the note, the attempts would never end
+            return False
+        return remedy is Remedy.HIDE_OUTPUT
+
+    def succeed(self) -> None:
+        if self.remedy:
+            with suppress(OSError):
+                self._file.unlink()

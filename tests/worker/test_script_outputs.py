@@ -1,0 +1,359 @@
+"""Tests of what happens to a script's files when its code runs again. Each `with job.worker()` is one process."""
+
+import glob
+import gzip
+import os
+import shutil
+import subprocess
+import time
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from orch_core.contracts.job import JobSpec
+from orch_runtime.local.kept_files import KeptFiles
+from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs, ScriptPosition
+
+
+class Restarted(BaseException):
+    pass
+
+
+class Job:
+    def __init__(self, folder):
+        self.folder, self.warnings, self.started_at, self.resume = folder, [], time.time(), ()
+        self.step, self.is_training, self.lives = 0, False, 0
+
+    @contextmanager
+    def worker(self, slot="w0", *, is_killed=False, is_adapted=True):
+        def restart(why):
+            raise Restarted(why)
+
+        self.lives, self.is_training = self.lives + 1, False
+        setting = SimpleNamespace(
+            folder=self.folder,
+            spec=JobSpec(name=self.folder.name, script="train.py", resume=self.resume),
+            started_at=self.started_at,
+            worker=f"{slot}.{self.lives}",
+            local_rank=0,
+        )
+        position = ScriptPosition(lambda: self.step, lambda: self.is_training, lambda: False, lambda: self.is_training)
+        self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
+        if is_killed:
+            outputs._stop = outputs.retry_setup = lambda *_, **__: None
+        with outputs.watched():
+            if is_adapted:
+                outputs.declare_adapted()
+            yield outputs
+
+    def train(self):
+        self.is_training = True
+        self.outputs.advance()
+
+    def end(self):
+        self.is_training = False
+        self.outputs.end_training()
+
+    def start_again(self, *, resumes):
+        self.started_at, self.resume, self.lives = self.started_at + 0.002, ("newest",) * resumes, 0
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
+        monkeypatch.setattr(os, name, getattr(os, name))  # so that hiding is undone
+    (folder := tmp_path / ".orch" / "job").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    return Job(folder)
+
+
+@pytest.fixture
+def trained(job):
+    """Return a job whose killed main worker has written a log and a model."""
+    with job.worker(is_killed=True):
+        os.makedirs("out")
+        Path("out/log").write_text("header\n")
+        job.train()
+        append("out/log", "1\n")
+        torch.save("trained", "out/model.pt")
+    return job
+
+
+def append(path, text):
+    with open(path, "a") as file:
+        file.write(text)
+
+
+def read(path):
+    return Path(path).read_text()
+
+
+@pytest.mark.parametrize(
+    "destroy",
+    [
+        "shutil.rmtree('out')",
+        "[os.remove(name) for name in glob.glob('out/*')]",
+        "Path('out/log').unlink(); Path('out/log').write_text('header\\n')",
+        "Path('out/log').write_text('header\\n')",
+        "open('out/log', 'w+').close()",
+        "os.truncate('out/log', 0)",
+        "os.close(os.open('out/log', os.O_WRONLY | os.O_TRUNC))",
+        "Path('new').write_text('header\\n'); os.replace('new', 'out/log')",
+    ],
+)
+@pytest.mark.parametrize("resumes", [False, True])
+def test_trainings_files_survive_whichever_call_destroys_them(trained, destroy, resumes):
+    if resumes:
+        trained.start_again(resumes=True)
+    with trained.worker():
+        exec(destroy)
+        assert not os.path.exists("out/log") or "1" not in read("out/log")
+        trained.train()
+    assert (read("out/log"), torch.load("out/model.pt"), trained.warnings) == ("header\n1\n", "trained", [])
+    assert sorted(glob.glob("out/*")) == ["out/log", "out/model.pt"]
+
+
+def test_a_new_job_of_the_same_name_deletes_the_old_files(trained):
+    trained.start_again(resumes=False)
+    with trained.worker():
+        shutil.rmtree("out")
+        trained.train()
+    assert not os.path.exists("out")
+
+
+def test_a_scratch_folder_is_cleared(job):
+    for number in range(3):
+        with job.worker():
+            shutil.rmtree("scratch", ignore_errors=True)
+            os.makedirs("scratch")
+            append("scratch/data", "row\n")
+            subprocess.run(["touch", f"scratch/native-{number}"], check=True)
+            job.train()
+    assert (sorted(os.listdir("scratch")), read("scratch/data"), job.warnings) == (["data", "native-2"], "row\n", [])
+
+
+def test_a_file_of_an_unseen_writer_in_a_folder_of_training_survives(job):
+    with job.worker():
+        job.train()
+        os.makedirs("out/step-1")
+        subprocess.run(["touch", "out/step-1/weights"], check=True)
+    with job.worker():
+        shutil.rmtree("out")
+        job.train()
+    assert os.path.exists("out/step-1/weights")
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_an_open_log_is_flushed_and_continued(job, deletes):
+    for row in ("1\n", "2\n"):
+        with job.worker():
+            if deletes:
+                Path("log").unlink(missing_ok=True)
+            with open("log", "w") as log:
+                log.write("header\n")
+                job.train()
+                log.write(row)
+                job.train()
+                assert read("log").endswith(row)
+    assert (read("log"), job.warnings) == ("header\n1\n2\n", [])
+
+
+def test_an_open_file_can_still_be_rewritten_from_its_start(job):
+    for text in ("[1]", "[2]"):
+        with job.worker(), open("status.json", "w") as file:
+            job.train()
+            file.seek(0)
+            file.write(text)
+            job.train()
+    assert read("status.json") == "[2]"
+
+
+def test_both_versions_of_a_compressed_log_are_kept_and_named(job):
+    for row in (b"1", b"2"):
+        with job.worker(), gzip.open("log.gz", "wb") as log:
+            job.train()
+            log.write(row)
+    assert [gzip.decompress(Path(name).read_bytes()) for name in ("log.gz.earlier-1", "log.gz")] == [b"1", b"2"]
+    assert "log.gz.earlier-1" in job.warnings[0]
+
+
+def test_a_log_that_is_opened_at_the_first_step_is_not_lost(job):
+    for row in ("1\n", "2\n"):
+        with job.worker():
+            job.train()
+            with open("log", "w") as log:
+                log.write(row)
+                job.train()
+    assert (read("log.earlier-1"), read("log")) == ("1\n", "2\n")
+    assert "log.earlier-1" in job.warnings[0]
+
+
+def test_an_initial_save_does_not_replace_the_trained_one(trained):
+    with trained.worker():
+        torch.save("initial", "out/model.pt")
+        trained.train()
+    assert (torch.load("out/model.pt"), torch.load("out/model.pt.set-up-1")) == ("trained", "initial")
+    assert "out/model.pt.set-up-1" in trained.warnings[0]
+
+
+def test_lines_that_a_set_up_appends_again_stay_and_are_named(trained):
+    with trained.worker():
+        append("out/log", "started\n")
+        trained.train()
+    assert read("out/log") == "header\n1\nstarted\n"
+    assert "out/log" in trained.warnings[0]
+
+
+def test_a_script_for_orch_may_trim_its_own_log(job):
+    with job.worker(is_adapted=False):
+        job.train()
+        append("log", "1\n2\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        Path("log").write_text(read("log")[:2])
+        job.train()
+    assert (read("log"), job.warnings) == ("1\n", [])
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_files_return_after_a_kill_in_the_set_up_that_deleted_them(trained, has_successor):
+    with trained.worker(is_killed=True):
+        shutil.rmtree("out")
+    assert not os.path.exists("out")
+    if has_successor:
+        with trained.worker():
+            trained.train()
+    else:
+        kept = KeptFiles(trained.folder / "outputs")
+        kept.put_back(kept.abandoned("job/"))
+    assert read("out/log") == "header\n1\n"
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        "os.makedirs('out')",
+        "assert not Path('out').exists()",
+        "os.makedirs('out', exist_ok=True); assert not os.listdir('out') + glob.glob('out/*')",
+        "open('out/log', 'x').close()",
+    ],
+)
+def test_a_set_up_that_refuses_the_jobs_files_gets_an_attempt_without_them(trained, refusal, capsys):
+    with pytest.raises(Restarted), trained.worker():
+        exec(refusal)
+    assert "will not see out" in capsys.readouterr().err
+    with trained.worker():
+        exec(refusal)
+        trained.train()
+        assert (sorted(os.listdir("out")), read("out/log")) == (["log", "model.pt"], "header\n1\n")
+
+
+def test_a_second_failure_is_reported_and_the_third_attempt_gets_the_real_clock(trained):
+    for error in (Restarted, ZeroDivisionError):
+        with pytest.raises(error), trained.worker() as outputs:
+            assert not outputs.has_real_clock
+            raise ZeroDivisionError
+    with trained.worker() as outputs:
+        assert outputs.has_real_clock and os.listdir("out")
+        trained.train()
+
+
+def test_another_jobs_folder_is_still_refused(job):
+    os.makedirs("out")
+    with pytest.raises(FileExistsError), job.worker():
+        os.makedirs("out")
+
+
+def interrupt(job, block):
+    with job.worker(is_killed=True) as outputs:
+        job.train()
+        outputs.begin_block("train.py:9")
+        block()
+
+
+def repeat(job, block):
+    with job.worker() as outputs:
+        job.train()
+        assert outputs.obstacle("train.py:9") == ""
+        outputs.begin_block("train.py:9")
+        block()
+        outputs.end_block()
+
+
+def test_a_row_of_a_repeated_block_is_there_once(trained):
+    for run in (interrupt, repeat):
+        run(trained, lambda: append("out/log", "2\n"))
+    assert (read("out/log"), trained.warnings) == ("header\n1\n2\n", [])
+
+
+def test_another_programs_row_is_never_dropped(trained):
+    interrupt(trained, lambda: append("out/log", "2\n"))
+    append("out/log", "foreign\n")
+    repeat(trained, lambda: append("out/log", "2\n"))
+    assert read("out/log") == "header\n1\n2\nforeign\n2\n"
+    assert "out/log may have its lines twice" in trained.warnings[0]
+
+
+def test_a_repeated_rotation_keeps_the_good_save(job):
+    def rotate():
+        for name in sorted(glob.glob("save-*"))[:-1]:
+            os.remove(name)
+        torch.save(3, "save-3")
+
+    Path("save-1").touch(), Path("save-2").touch()
+    interrupt(job, rotate)
+    repeat(job, rotate)
+    assert (sorted(glob.glob("save-*")), job.warnings) == (["save-2", "save-3"], [])
+
+
+@pytest.mark.parametrize("back_up", [os.rename, shutil.copy])
+def test_a_block_that_has_changed_its_input_is_not_repeated(trained, back_up):
+    interrupt(trained, lambda: (back_up("out/model.pt", "before.pt"), torch.save("torn", "out/model.pt")))
+    with trained.worker() as outputs:
+        trained.train()
+        assert "out/model.pt" in outputs.obstacle("train.py:9")
+
+
+def test_an_end_that_has_moved_the_results_runs_again_only_at_a_resume_and_keeps_them(trained):
+    def script(**options):
+        with trained.worker(**options):
+            os.makedirs("out", exist_ok=True)
+            trained.end()
+            shutil.rmtree("final", ignore_errors=True)
+            os.rename("out", "final")
+
+    script(is_killed=True)
+    with pytest.raises(IncompleteEnd, match="moved out to final"):
+        script()
+    trained.start_again(resumes=True)
+    script()
+    assert torch.load("final/model.pt") == "trained"
+
+
+def test_logs_of_steps_that_run_again_are_named(job):
+    for job.step in (9, 4):
+        with job.worker():
+            job.train()
+            append("log", "row\n")
+    assert job.warnings == ["the steps after step 4 run again, so log may have their lines twice"]
+
+
+@pytest.mark.parametrize(("name", "expected"), [("rows", "several workers write rows"), ("rows-{}", "rows-0, rows-1")])
+def test_files_of_several_workers_are_named(job, name, expected):
+    for rank in range(2):
+        with job.worker(f"w{rank}"):
+            job.train()
+            append(name.format(rank), "row\n")
+    assert [text.startswith(expected) for text in job.warnings] == [True]
+
+
+def test_a_file_that_any_one_worker_writes_for_the_job_is_not_named(job):
+    for slot in ("w0", "w1"):
+        with job.worker(slot) as outputs:
+            job.train()
+            with outputs.for_job():
+                append("rows", "row\n")
+    assert job.warnings == []
