@@ -104,6 +104,7 @@ class EventKind(StrEnum):
         "the job was resumed with other arguments",
         Visibility.NOTICE | Visibility.QUIET,
     )
+    RESTART_ARGS = "restart-args", Severity.INFO, "the script gets `--restart-args`, or no path matches them"
 
     # The job's code
     CODE_CHANGED = "code-changed", Severity.INFO, "pinned files were edited"

@@ -8,6 +8,7 @@ from enum import IntEnum
 
 from orch_core.contracts import codec
 from orch_core.contracts.ids import AgentId
+from orch_torchrun.restart_args import Found
 
 FOLLOW_UP = re.compile(
     r"DistNetworkError|ncclRemoteError|remote process exited|NCCL communicator was aborted"
@@ -140,6 +141,7 @@ class HostReport:
     answering: tuple[AgentId, ...] = ()  # this and `refusing`: silent members, by what `agent.probes` has found
     refusing: tuple[AgentId, ...] = ()
     saves: SaveReport = SaveReport()
+    found: Found | None = None  # for `--restart-args`
 
     def encode(self) -> str:
         """Return the value for `AgentStatus.mode_report`."""

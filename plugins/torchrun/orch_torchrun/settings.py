@@ -37,6 +37,8 @@ class Settings:
     keep_alive_s: float = 15.0  # how long a host may be silent while the script makes no step; see `leader.silence`
     autosave: str = ""  # the folder of `--autosave`
     autosave_every_s: float | None = None  # None: chosen from the duration of a save and the rate of failures
+    restart_args: tuple[str, ...] = ()  # with their placeholders
+    earlier_runs: tuple[tuple[float, float], ...] = ()  # the starts and ends of the runs that `restart_args` resume
 
     def encode(self) -> str:
         """Return the value for `JobSpec.mode_settings`."""

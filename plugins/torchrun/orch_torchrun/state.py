@@ -11,6 +11,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure
 from orch_core.contracts.ids import AgentId, SlotId, WorkerId, worker_id
 from orch_torchrun.reports import SaveReport
+from orch_torchrun.restart_args import Match, Search
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +84,7 @@ class Generation:
     inherited: Inheritance = Inheritance()
     saves: SaveReport = field(default_factory=SaveReport)  # the newest one that the leader has recorded
     awaits_resize: bool = False  # the ranks are asked to save, so that the job can continue on other hosts
+    restart_args: tuple[str, ...] = ()  # follow the script's own arguments
 
     @property
     def passed_on(self) -> Inheritance:
@@ -144,6 +146,9 @@ class JobState:
     interruption: Interruption | None = None
     first_steps: tuple[tuple[int, int], ...] = ()  # (generation, `first_step`) of the first and of the newest ones
     trained_size: int = 0  # the number of ranks in the newest generation that has made a step
+    search: Search | None = None  # this and the following fields: see `leader.restart_path`
+    match: Match | None = None  # of the newest generation
+    suspects: tuple[Match, ...] = ()
 
     def allows(self, size: int) -> bool:
         """Return whether a generation may have `size` ranks. With `--autosave` they must keep the global batch."""

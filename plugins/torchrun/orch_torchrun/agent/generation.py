@@ -4,6 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
@@ -126,7 +127,9 @@ class LocalGeneration:
             output = rank.open(logs, generation.number)
             variables["TORCHELASTIC_ERROR_FILE"] = "" if rank.folder is None else str(rank.folder / ERROR_FILE)
             order = RankOrder(
-                *environment.arguments(spec, common, rank.local_rank),
+                *environment.arguments(
+                    replace(spec, args=(*spec.args, *generation.restart_args)), common, rank.local_rank
+                ),
                 generation=generation.number,
                 rank=rank.rank,
                 world_size=generation.size,

@@ -31,6 +31,7 @@ from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.agent.generation import LocalGeneration
 from orch_torchrun.agent.log_files import LogFolder
+from orch_torchrun.agent.path_search import PathSearch
 from orch_torchrun.agent.probes import Probes
 from orch_torchrun.agent.stores import Stores
 from orch_torchrun.agent.weight_history import WeightHistory
@@ -58,6 +59,7 @@ class LocalRanks:
         self._local: LocalGeneration | None = None  # of the generation `_seen`, if this host has started it
         self._seen, self._cut_off = 0, CutOff(max(self._settings.patience_s, self._settings.keep_alive_s))
         self._probes = Probes(host.reporter.agent, self._settings.keep_alive_s)
+        self._search = PathSearch(host.reporter.agent)
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
         self._saves_until: float | None = None  # the deadline of the last save of `_seen`, once that is requested
         self._signal: int = signal.SIGTERM
@@ -117,6 +119,8 @@ class LocalRanks:
         if continues and not (self._fork_server is not None and self._fork_server.is_warming(now)):
             dues.append(self._stores.reconcile(now))
             self._is_warm |= bool(self._stores.port)
+        if continues and cluster_state is not None:
+            dues.append(self._search.reconcile(state_of(cluster_state).search, now))
         report, steps = self._report(), dict[str, int]()
         if generation is not None and generation.number == report.generation and generation.first_step is not None:
             steps = {generation.worker(one.rank): generation.first_step + one.steps for one in report.ranks}
@@ -260,4 +264,5 @@ class LocalRanks:
             answering=self._probes.answering,
             refusing=self._probes.refusing,
             saves=SaveReport() if local is None else local.saves,
+            found=self._search.found,
         )

@@ -29,6 +29,7 @@ from orch_runtime.api.cli import (
     script_to_run,
     unwrap,
 )
+from orch_torchrun import restart_args
 from orch_torchrun.cli import flag_values, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 
@@ -97,6 +98,8 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         refuse("--standalone runs on this host only: leave it out for several hosts")
     if given["no_python"] and given["module"]:
         refuse("--no-python and --module exclude each other: give one of them")
+    if given["restart_args"] and given["autosave"]:
+        refuse("--restart-args and --autosave are two ways to resume the script: give one of them")
     count = flag_values.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
     return Settings(
         processes=count,
@@ -121,6 +124,7 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         * conf.get("keep_alive_max_attempt", KEEP_ALIVE_ATTEMPTS),
         autosave=_autosave_folder(given),
         autosave_every_s=given["autosave_every"],
+        restart_args=() if given["restart_args"] is None else restart_args.parse(given["restart_args"]),
     )
 
 
@@ -220,6 +224,10 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     installed.convert("consensus", spec.consensus, spec.consensus_options)
     if options.asked.telemetry:
         installed.load("telemetry", options.asked.telemetry)
+    if settings.restart_args:
+        from orch_torchrun.cli.earlier_runs import with_earlier_runs
+
+        return with_earlier_runs(options)
     return options
 
 

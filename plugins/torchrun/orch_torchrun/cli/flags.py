@@ -105,7 +105,14 @@ def of_orch() -> list[click.Parameter]:
         type=click.FloatRange(0),
         help="The interval of --autosave and should_save(). Default: at least 60, and 50 times what a save takes.",
     )
-    return [autosave, every, timeout, patience, *(of_run[name] for name in OF_RUN), *token_options()]
+    restart = click.Option(
+        ["--restart-args"],
+        metavar="ARGS",
+        help="Add ARGS to the script's arguments at restarts and resumes, as in '--resume {newest:out/*.pt}'. "
+        "{newest:PATTERN} is the newest path that matches, {folder:PATTERN} its folder, and {if:PATTERN} nothing. "
+        "While the job has written no such path, ARGS are left out.",
+    )
+    return [restart, autosave, every, timeout, patience, *(of_run[name] for name in OF_RUN), *token_options()]
 
 
 def refuse_unsupported(given: dict[str, Any]) -> None:

@@ -37,6 +37,7 @@ from orch_torchrun.leader import (
     progress,
     repeated_steps,
     restart_limit,
+    restart_path,
     saves,
     silence,
 )
@@ -225,6 +226,7 @@ def _account_for_end(draft: Draft) -> None:
     if stepped or draft.state.interruption is None:
         draft.change(interruption=Interruption(ending.cause, max(stepped, default=ending.at), ending.at))
     steps = max((rank.steps for rank in ranks), default=0)
+    restart_path.note_failure(draft, steps)
     is_last = first is not None and restart_limit.is_last(draft, first, steps)
     if not blame.is_excused(draft, first, is_last=is_last) and first is not None:
         restart_limit.charge(draft, first, steps)

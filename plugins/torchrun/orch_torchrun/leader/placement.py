@@ -16,6 +16,7 @@ from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_runtime.api.rules import machine_of, may_get_workers
+from orch_torchrun.leader import restart_path
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Generation, Member
 
@@ -130,6 +131,8 @@ def _wait_for_hosts(draft: Draft, ready: int) -> None:
 
 
 def _begin(draft: Draft, agents: Sequence[AgentId]) -> None:
+    if (restart_args := restart_path.choose(draft, agents[0])) is None:
+        return
     members: list[Member] = []
     for agent in agents:
         report, status = draft.reports[agent], draft.observed.agents[agent].status
@@ -142,7 +145,7 @@ def _begin(draft: Draft, agents: Sequence[AgentId]) -> None:
     generation = Generation(number, tuple(members), draft.reports[agents[0]].store_port, draft.wall)
     if draft.state.generation is not None:
         generation = replace(generation, inherited=draft.generation.passed_on)
-    draft.change(generation=generation, spare_since=None)
+    draft.change(generation=replace(generation, restart_args=restart_args), spare_since=None)
     _show_as_view(draft, *((Cause.START, "start") if ending is None else (ending.cause, ending.reason)))
 
 

@@ -15,7 +15,10 @@ from orch_torchrun.reports import RankReport, StartEvidence
 
 COMMIT_EVERY_S = 10.0  # a new leader that hears none of the hosts may count too few repeated steps by this much
 GENERATIONS_KEPT = 16
-AUTOSAVE = "for the Trainer of transformers, use --autosave DIR"
+AUTOSAVE = "docs/reference/autosave.md says for which scripts orch can do that"
+RESTART_ARGS = (
+    "if it has a flag for that, give orch torchrun that flag as in --restart-args '--resume {newest:out/*.pt}'"
+)
 
 
 def count(draft: Draft, *, is_over: bool) -> None:
@@ -60,16 +63,17 @@ def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankR
     repeated = None if step is None else max(0, reached - step)
     if draft.state.interruption is not None:
         _record_recovery(draft, step, repeated, max(rank.started_at for rank in ranks), stepped_at)
+    advice = "check --restart-args" if draft.settings.restart_args else RESTART_ARGS
     if repeated and step == earlier[0][1] and not draft.settings.autosave:
         where = "from scratch" if draft.cluster.resumed_at == 0 else "where the job had begun"
         text = (
             f"WARNING: the script has started {where}, so all {repeated} steps are lost: it had written no checkpoint"
         )
-        draft.tell(EventKind.LOST, f"{text} yet, or it does not load one when it starts ({AUTOSAVE})")
+        draft.tell(EventKind.LOST, f"{text} yet, or it does not load one when it starts ({advice})")
     elif step is None and evidence is not None and evidence.is_complete and not evidence.same_weights:
         text = f"WARNING: the script has probably started from scratch after {reached} steps: its weights are those of"
         draft.tell(
-            EventKind.LOST, f"{text} no earlier step; it should load its newest checkpoint when it starts ({AUTOSAVE})"
+            EventKind.LOST, f"{text} no earlier step; it should load its newest checkpoint when it starts ({advice})"
         )
     kept = () if step is None else (*earlier[:1], *earlier[1:][-GENERATIONS_KEPT:])
     draft.change(first_steps=(*kept, (draft.generation.number, step or 0)), interruption=None)

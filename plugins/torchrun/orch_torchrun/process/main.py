@@ -86,6 +86,8 @@ def _install_hooks(order: RankOrder, job: JobFile, flush_telemetry: Callable[[],
     checks: list[Callable[[], None]] = []
     if is_forked and order.is_first_local:
         checks.append(functools.partial(preloading.warn_of_late_variables, dict(os.environ)))
+    if order.world_size > 1 and order.rank == 0 and not folder:
+        checks.append(_warn_without_group)
     if folder:
         autosave = Autosave(save_votes.SaveVotes(order, job, flush_telemetry), Path(folder))
         autosave.install(imports.after)
@@ -101,7 +103,18 @@ def _install_hooks(order: RankOrder, job: JobFile, flush_telemetry: Callable[[],
 
     imports.after("torch", install)
     if folder or not is_forked:
-        sys.meta_path.insert(0, imports)
+        imports.install()
+
+
+def _warn_without_group() -> None:
+    import torch.distributed
+
+    if not torch.distributed.is_initialized():
+        print(
+            "orch: WARNING: the script makes a step without a process group, so each rank may train a copy of its own: "
+            "if it is written for one process, use --nproc-per-node 1",
+            file=sys.stderr,
+        )
 
 
 def _redirect(order: RankOrder) -> None:

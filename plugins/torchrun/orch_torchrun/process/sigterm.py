@@ -6,6 +6,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "torch.utils.data._utils.signal_handling._set_worker_signal_handlers",
+    reason="Keeps DataLoader workers alive for the last save after SIGTERM, only with --autosave or should_save().",
+)
 TERM = {signal.SIGTERM}
 
 
@@ -65,4 +71,4 @@ def protect_loaders(is_needed: Callable[[], bool]) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, TERM)
         threading.Thread(target=wait, name="orch-sigterm", daemon=True).start()
 
-    vars(signal_handling)["_set_worker_signal_handlers"] = set_handlers
+    PATCH.set(signal_handling, "_set_worker_signal_handlers", set_handlers)

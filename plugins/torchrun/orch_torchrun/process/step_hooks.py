@@ -19,11 +19,15 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from orch_runtime.api.host import BACKWARD, BEGIN, FORWARD, JOURNAL_SIZE, OPTIMIZER, Journal, attach
+from orch_runtime.api.patches import Patch
 from orch_runtime.api.process import end_setup
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
 
+PATCH = Patch(
+    "torch.optim.optimizer.register_optimizer_step_{pre,post}_hook", reason="Counts the steps under `orch torchrun`."
+)
 PASSES_KEPT = 8  # the reported time is the median of so many steps, computed once in so many
 FIRST_PASSES = 3  # in the first of them, DistributedDataParallel waits for the other ranks to rebuild its buckets
 FRAMES_SEARCHED = 12
@@ -43,8 +47,8 @@ def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> None:
             journal.enter_view(order.generation, order.world_size)
         hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
         hooks.checks = checks
-        register_optimizer_step_pre_hook(hooks.before_step)
-        register_optimizer_step_post_hook(hooks.after_step)
+        PATCH.hook(register_optimizer_step_pre_hook, hooks.before_step)
+        PATCH.hook(register_optimizer_step_post_hook, hooks.after_step)
 
 
 class StepHooks:
