@@ -5,6 +5,8 @@ The Trainer's loop runs as ever, with the script's own gradient accumulation. In
 then gives the loop the loss of its micro-batch.
 """
 
+import copy
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from operator import length_hint
@@ -14,9 +16,10 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import Outcome, Piece, Training, as_data_loader, count_tokens
-from orch_integration_transformers import trl_token_count
+from orch_adapters import Generators, Outcome, Piece, Training, as_data_loader, count_tokens, sample_checksum
+from orch_integration_transformers import own_data, trl_token_count, unsupported_settings
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
+from orch_runtime.api.training import device_generator_state, set_device_generator_state
 
 ITEMS, FLOPS, PADDED = "items", "floating-point operations", "padded"
 TOKENS_SEEN, LOGGED = "num_input_tokens_seen", "what compute_loss() logs"
@@ -83,6 +86,8 @@ class Steps:
         self._uses_items: bool | None = None
         self._main_input: str | None = None
         self._ops_per_element = 0
+        self._may_read_data = own_data.is_possible(trainer)  # until `_check_preparation` has passed
+        self._refuse = functools.partial(unsupported_settings.refuse_own_data, trainer)
         self.scale = 1.0  # of the loss of the piece that is being computed
         self.logged: list[dict[str, float]] | None = None  # by that piece, for the Trainer to log later
         training.count, training.weigh_rank = self._count, self._weigh_rank
@@ -158,18 +163,39 @@ class Steps:
     def _compute(self, piece: Piece, pieces: Sequence[Piece]) -> tuple[float, dict[str, Any]]:
         trainer, state = self._trainer, self._trainer.state
         self._has_computed = True
+        if self._may_read_data:
+            self._check_preparation(piece)
         results, seen = {}, state.num_input_tokens_seen
         self._plain._track_num_input_tokens(piece.inputs)
         if state.num_input_tokens_seen != seen:
             results[TOKENS_SEEN], state.num_input_tokens_seen = state.num_input_tokens_seen - seen, seen
         self.scale, trainer.accelerator.ranks = piece.scale, self._training.ranks
         try:
-            with self._recording() as logged:
+            with self._recording() as logged, own_data.watched(trainer, self._refuse):
                 loss = self._plain.training_step(self._model, piece.inputs, self._items(pieces))
         finally:
             self.scale, trainer.accelerator.ranks = 1.0, 0
         results |= {LOGGED: logged} if logged else {}
         return float(loss), results | trl_token_count.take_token_count(trainer, "train")
+
+    def _check_preparation(self, piece: Piece) -> None:
+        """Refuse a `_prepare_inputs` whose result depends on state that orch cannot restore, such as an iterator."""
+        trainer, checksums = self._trainer, set()
+
+        def prepare(piece: Piece, pieces: Sequence[Piece]) -> tuple[None, dict[str, Any]]:
+            with self._recording(), own_data.watched(trainer, self._refuse):
+                prepared = trainer._prepare_inputs(copy.deepcopy(piece.inputs))
+            checksums.add(sample_checksum([one.detach().cpu() for one in own_data.tensors_in(prepared)], 0))
+            return None, {}
+
+        on_device = device_generator_state()
+        for _ in range(2):
+            with Generators.now():
+                self._training.probe(piece, prepare)
+        set_device_generator_state(on_device)
+        if len(checksums) > 1:
+            self._refuse("returns other data each time for the same batch")
+        self._may_read_data = False
 
     @contextmanager
     def _recording(self) -> Iterator[list[dict[str, float]]]:

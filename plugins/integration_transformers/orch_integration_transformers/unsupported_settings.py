@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 from importlib.metadata import requires
-from typing import Any
+from typing import Any, NoReturn
 
 import transformers
 from packaging.requirements import Requirement
-from transformers import Trainer
 
 from orch_adapters import ranks_of, say, start
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_integration_transformers import own_data
 from orch_integration_transformers.unsupported_accelerate import ONE_HOST
 
 DIST = "orch-integration-transformers"
@@ -26,6 +26,14 @@ def check(trainer: Any, trial: Any) -> None:
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
     if getattr(trainer.args, "save_on_each_node", False):
         say(start(), ONE_HOST)
+
+
+def refuse_own_data(trainer: Any, evidence: str) -> NoReturn:
+    """Raise NeedsTorchrun for a Trainer whose `_prepare_inputs` was seen to make training data."""
+    raise NeedsTorchrun(
+        f"the Trainer cannot train on orch: {type(trainer).__name__} makes its own data while it trains, because its "
+        f"_prepare_inputs {evidence}"
+    )
 
 
 def check_version(version: str) -> None:
@@ -52,7 +60,7 @@ def _reasons_for_torchrun(trainer: Any) -> Iterator[str]:
         yield "enable_jit_checkpoint takes over SIGTERM, at which orch saves the job itself; leave it out"
     if getattr(args, "train_sampling_strategy", "random") not in ORDERS and ranks_of(start()) > 1:
         yield f"train_sampling_strategy={args.train_sampling_strategy!r} divides data by rank; choose another"
-    if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
+    if own_data.is_declared(trainer):
         yield f"{type(trainer).__name__} makes its own data while it trains, in groups that orch would cut"
 
 

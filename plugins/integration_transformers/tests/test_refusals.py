@@ -43,7 +43,7 @@ class Groups(Trainer):
         (trainer(auto_find_batch_size=True), None, "auto_find_batch_size changes the batch"),
         (trainer(optim="galore_adamw_layerwise"), None, "galore_adamw_layerwise changes weights before"),
         (trainer(), object(), "a hyperparameter search is several trainings"),
-        (trainer(Groups), None, "Groups makes its own data"),
+        (trainer(Groups, num_generations=4), None, "Groups makes its own data"),
     ],
 )
 def test_what_cannot_work_is_refused_in_a_sentence(made, trial, why):
@@ -51,7 +51,9 @@ def test_what_cannot_work_is_refused_in_a_sentence(made, trial, why):
         unsupported_settings.check(made, trial)
 
 
-@pytest.mark.parametrize("made", [trainer(deepspeed="config.json"), trainer(fsdp=["full_shard"]), trainer(Groups)])
+@pytest.mark.parametrize(
+    "made", [trainer(deepspeed="config.json"), trainer(fsdp=["full_shard"]), trainer(Groups, num_generations=4)]
+)
 def test_what_works_under_torchrun_is_sent_there(made):
     with pytest.raises(NeedsTorchrun):
         unsupported_settings.check(made, None)

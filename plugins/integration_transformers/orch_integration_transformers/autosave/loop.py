@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from orch_adapters import Generators, RankState, listed, sample_checksum
+from orch_integration_transformers import own_data
 from orch_integration_transformers.autosave import trainer_files
 from orch_integration_transformers.autosave.trainer_files import replaced
 from orch_torchrun.api import Autosave
@@ -34,6 +35,7 @@ class Facts:
     checksums: dict[str, int]
     trainable: list[bool]  # of the model's parameters, because a callback may freeze some
     is_training: bool  # the model's mode, which matters to the script's code after `train`
+    makes_data: bool = True  # see `own_data`; earlier releases have not observed it
 
 
 class SavedLoop:
@@ -51,10 +53,11 @@ class SavedLoop:
         self._resumed: Facts | None = None  # until the script's state is restored
         self._unchecked = ""  # the save whose next batches and loss are awaited
         self._saved_step = self._epoch = self._epoch_began_at = self._batches = 0
+        self._makes_data = False
 
     def resume(self, train: Callable[[Any], Any], name: str, facts: Facts) -> Any:
         """Like :meth:`run`, from the save `name`."""
-        self._resumed, self._unchecked = facts, name
+        self._resumed, self._unchecked, self._makes_data = facts, name, facts.makes_data
         if changed := ", ".join(one for one, value in facts.settings.items() if self._settings.get(one) != value):
             if facts.epoch == FINISHED:
                 self._autosave.refuse(
@@ -130,11 +133,18 @@ class SavedLoop:
         return fetched
 
     def _compute(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        loss, name, self._unchecked = plain(*args, **options), self._unchecked, ""
+        with own_data.watched(self._trainer, self._keep_size):
+            loss, name, self._unchecked = plain(*args, **options), self._unchecked, ""
         if name:
             self._autosave.check_next(name, self._batches, float(loss))
             self._votes.park_if_asked_since_save()
         return loss
+
+    def _keep_size(self, evidence: str) -> None:
+        """Allow no other number of ranks from now on, because the Trainer makes its own data."""
+        if not self._makes_data:
+            self._makes_data = True
+            self._votes.send(sizes=(self._autosave.ranks,))
 
     def _finish(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Save the result, so that an end during the rest of the script repeats no step.
@@ -164,7 +174,16 @@ class SavedLoop:
         samples, sums = trainer.get_total_train_batch_size(trainer.args), trainer_files.checksums(trainer, autosave)
         position = step, self._epoch, step - self._epoch_began_at
         trainable = [parameter.requires_grad for parameter in trainer.model.parameters()]
-        facts = Facts(*position, autosave.ranks, samples, self._settings, sums, trainable, trainer.model.training)
+        facts = Facts(
+            *position,
+            autosave.ranks,
+            samples,
+            self._settings,
+            sums,
+            trainable,
+            trainer.model.training,
+            self._makes_data,
+        )
         writers = functools.partial(trainer_files.write, trainer), lambda _: self._state.collect(), self._state.write
         with Generators.now():
             self._unchecked = autosave.save(

@@ -15,11 +15,14 @@ from transformers import Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_integration_transformers import own_data
 from orch_integration_transformers.autosave.loop import Facts, SavedLoop
 from orch_integration_transformers.autosave.trainer_files import replaced
 from orch_integration_transformers.unsupported_settings import check_version
+from orch_runtime.api.patches import Patch
 from orch_torchrun.api import Autosave
 
+PATCH = Patch("transformers.Trainer.train", reason="Saves and resumes each training, only with --autosave.")
 OLDEST = Version("5.27")  # 5.4, for example, cannot load an optimizer's state on several CPU ranks
 
 
@@ -37,7 +40,7 @@ def install(autosave: Autosave) -> None:
             self, sys._getframe(1), resume_from_checkpoint, lambda start: plain(self, start, trial, *args, **options)
         )
 
-    Trainer.train = train
+    PATCH.set(Trainer, "train", train)
 
 
 class Stages:
@@ -86,7 +89,7 @@ class Stages:
         autosave, ranks, own = self._autosave, self._autosave.ranks, trainer.args.gradient_accumulation_steps
         micro_batches = ranks * own * scale
         sizes = [size for size in range(1, int(micro_batches) + 1) if micro_batches % size == 0]
-        if _needs_same_size(trainer):
+        if _needs_same_size(trainer, facts):
             sizes = [size for size in sizes if size * own == micro_batches and (facts is None or size == facts.ranks)]
         # Each restart passes through all stages, and would otherwise grow for one only to shrink for the next.
         sizes = sorted(
@@ -105,10 +108,11 @@ class Stages:
         return accumulation
 
 
-def _needs_same_size(trainer: Any) -> bool:
+def _needs_same_size(trainer: Any, facts: Facts | None) -> bool:
     """Return whether more than accumulation depends on the number of ranks, as GRPO's groups of generations do."""
     return (
-        type(trainer)._prepare_inputs is not Trainer._prepare_inputs
+        own_data.is_declared(trainer)
+        or (own_data.is_possible(trainer) and facts is not None and facts.makes_data)
         or getattr(trainer.accelerator, "parallelism_config", None) is not None
         or trainer.accelerator.split_batches
         or trainer.args.dataloader_drop_last  # an epoch would have another number of steps
@@ -122,7 +126,7 @@ def _objections(trainer: Any, trial: Any) -> Iterator[str]:
     except ConfigurationError as error:
         yield str(error)
     if Version(transformers.__version__) < OLDEST:
-        yield f"the resume of transformers {transformers.__version__} is not tested; install {OLDEST} or later"
+        yield f"the resume of transformers {transformers.__version__} is not tested; install {OLDEST}"
     if trainer.is_deepspeed_enabled:
         yield "DeepSpeed's checkpoints cannot be checked; use FSDP2"
     if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version != 2:

@@ -15,12 +15,21 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
 from orch_adapters import RankObjects, checksum_share, sample_checksum, scopes_of
+from orch_runtime.api.patches import Patch
 from orch_torchrun.api import Autosave
 
 #: Attributes that the Trainer restores, or that hold no state. `_last_loaded_step` describes vLLM's process.
 IGNORED = ("state", "control", "accelerator", "is_in_train", "current_gradient_accumulation_steps", "_last_loaded_step")
 DATA = ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_columns", "_train_batch_size")
 #: With these arguments a save is complete, is not pushed, and neither rotates other checkpoints nor becomes the best.
+PATCH = Patch(
+    "transformers.Trainer.*",
+    "transformers.PreTrainedModel.save_pretrained",
+    "transformers.trainer_callback.CallbackHandler.on_train_begin",
+    "torch.save",
+    "torch.optim.Optimizer._process_value_according_to_param_policy",
+    reason="Saves between two steps and loads that save exactly, only with --autosave and during train().",
+)
 WHILE_SAVING: dict[str, Any] = {"save_only_model": False, "save_on_each_node": False, "push_to_hub": False}
 WHILE_SAVING |= {"save_total_limit": None, "save_strategy": "no"}
 COMPARED = ("learning_rate", "lr_scheduler_type", "max_steps", "num_train_epochs", "optim", "seed", "weight_decay")
@@ -33,7 +42,7 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
     """Give an object, a class or a module other attributes during the block."""
     before = {name: vars(owner)[name] for name in attributes.keys() & vars(owner).keys()}
     for name, value in attributes.items():
-        setattr(owner, name, value)
+        PATCH.set(owner, name, value)
     try:
         yield
     finally:
