@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from orch_core import extras, plugins
-from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.errors import ConfigurationError, LoopError, NeedsTorchrun
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_runtime import torchrun_hint
-from orch_runtime.worker import script_errors
+from orch_runtime.worker import refusals, script_errors
 from orch_runtime.worker.settings import WorkerSettings
 
 
@@ -19,6 +20,7 @@ from orch_runtime.worker.settings import WorkerSettings
 def available(monkeypatch):
     found = [SimpleNamespace(kind="command", name="torchrun")]
     monkeypatch.setattr(plugins, "installed", lambda: SimpleNamespace(available=lambda: found))
+    monkeypatch.setattr(refusals, "_script", refusals._Script())
     return found
 
 
@@ -52,6 +54,22 @@ def test_the_command_has_the_jobs_script_arguments_and_hosts(given, words):
     assert shlex.split(torchrun_hint.for_job(job(**given))) == ["orch", "torchrun", *words]
 
 
+def test_the_command_has_exactly_the_processes_that_the_framework_accepts():
+    refusals.declare_processes(3)
+    assert message_for(lambda: throw(NeedsTorchrun("no"))).endswith("--nproc-per-node 3 train.py")
+    assert "--nnodes 1 --nproc-per-node 3 " in torchrun_hint.for_job(job(cluster=ClusterSpec("slurm", per_host=8)), 3)
+
+
+def test_a_script_with_orchs_own_api_is_told_why_there_is_no_command():
+    refusals.note_init()
+    assert message_for(lambda: throw(LoopError("no"))) == f"no. {refusals.NO_COMMAND}"
+
+
+def test_a_difference_that_the_leader_reports_gets_the_command_too():
+    assert torchrun_hint.after_failure(job(), Failure("w0.1", "drift", "")).endswith("--nproc-per-node 1 train.py")
+    assert not torchrun_hint.after_failure(job(), Failure("w0.1", "drift", "", exception="StatesDiffer"))
+
+
 def test_a_missing_plugin_is_installed_first(available):
     available.clear()
     assert torchrun_hint.for_arguments(["x.py"]) == f"{extras.install_command('torchrun')} && orch torchrun x.py"
@@ -65,6 +83,8 @@ def test_a_missing_plugin_is_installed_first(available):
         (lambda: throw(ValueError("Default process group has not been initialized")), 4),
         (lambda: throw(NeedsTorchrun("no FSDP")), 4),
         (lambda: throw(NeedsTorchrun("no Fabric", 2)), 2),
+        (lambda: throw(LoopError("a batch was skipped")), 1),
+        (lambda: throw(refusals.StatesDiffer("the initial states differ")), 1),
     ],
 )
 def test_errors_of_scripts_for_torchrun_end_with_the_command(line, processes):

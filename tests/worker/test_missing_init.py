@@ -58,10 +58,10 @@ def test_a_worker_ends_with_exit_code_2_before_the_weights_change(start):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["", "def setup(): torch.distributed.init_process_group()"])
-def test_only_a_script_that_mentions_distributed_training_is_sent_to_orch_torchrun(start, rest):
-    _, err = start(STEP + rest).communicate(timeout=120)
+def test_only_a_script_that_mentions_distributed_training_is_sent_to_several_ranks(start, rest):
+    _, err = start(STEP + rest, workers=3).communicate(timeout=120)
     assert "the script trains without orch" in err
-    assert ("orch torchrun" in err) == bool(rest)
+    assert f"orch torchrun --nproc-per-node {3 if rest else 1} " in err
 
 
 @pytest.mark.parametrize("rest", ["", "class Trainer: pass\nTrainer()", "import json\ntorch.nn.init.ones_(weight)"])
@@ -123,6 +123,33 @@ def test_updates_by_hand_are_training_but_gradients_alone_are_not(execute, fresh
     step = f"import torch\nweight = torch.zeros(1, requires_grad=True)\nfor _ in range(9): {update}\n"
     found, message = execute(f"{rest}\nsession.begin()", step)
     assert (found, bool(message)) == (weight, is_refused)
+
+
+def test_updates_by_hand_are_refused_at_the_end_if_the_imported_framework_never_trains(execute, monkeypatch):
+    monkeypatch.setattr(missing_init, "_has_framework", lambda: True)
+    step = "import torch\nweight = torch.zeros(1, requires_grad=True)\n"
+    assert "trains without orch" in execute("for _ in range(9): weight.sum().backward(); weight.data += 1", step)[1]
+
+
+NO_STEP = "import subprocess, sys, torch\nweight = torch.zeros(1)\n"
+BUSY_CHILD = "subprocess.run([sys.executable, '-c', 'import os\\nwhile os.times().user < 1.1: sum(range(9999))'])\n"
+
+
+@pytest.mark.parametrize(
+    ("rest", "is_refused"),
+    [
+        ("subprocess.run([sys.executable, '-m', 'torch.distributed.run', 'x.py']); weight += 1", True),
+        ("subprocess.run('torchrun x.py', shell=True); weight += 1", True),
+        (BUSY_CHILD, True),
+        (BUSY_CHILD + "sys.exit(1)", True),
+        (BUSY_CHILD + "session.begin()", False),
+        ("subprocess.run(['true', 'torchrun', 'x.py'])", False),
+    ],
+    ids=["module", "shell", "child", "failed", "preparation", "other"],
+)
+def test_a_command_that_leaves_its_work_to_child_processes_is_refused(execute, rest, is_refused):
+    weight, message = execute(rest, NO_STEP)
+    assert (weight, missing_init.IN_CHILD in message) == (0, is_refused)
 
 
 def test_a_long_training_that_may_still_use_orch_gets_one_warning(execute, capsys):

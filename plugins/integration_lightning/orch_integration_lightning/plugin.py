@@ -57,6 +57,7 @@ def adopt(framework: str) -> None:
 
     @functools.wraps(plain_init)
     def make(self: Any, *args: Any, strategy: Any = "auto", plugins: Any = None, **options: Any) -> None:
+        unsupported_settings.note_devices(options, _count(options.get("devices", "auto")))
         if not isinstance(strategy, OnOrch):
             unsupported_settings.check_strategy(strategy)
             parts = ("accelerator", "checkpoint_io", "precision_plugin")

@@ -1,6 +1,6 @@
 """Checks that reject Trainer settings that orch does not support, before training starts."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from importlib.metadata import requires
 from typing import Any
 
@@ -12,6 +12,16 @@ DIST = "orch-integration-lightning"
 REPLACED = ("auto", "orch", "single_device")  # and all kinds of ddp
 SEVERAL = ("BatchSizeFinder", "LearningRateFinder")  # also those of a Tuner
 SECOND_MODEL = ("StochasticWeightAveraging", "WeightAveraging", "EMAWeightAveraging")
+
+
+def note_devices(options: Mapping[str, Any], count: int) -> None:
+    """Give the command in a refusal the number of processes that a Trainer with `count` named devices demands."""
+    import torch
+
+    from orch_runtime.api.training import declare_processes
+
+    uses_all = options.get("devices", "auto") in ("auto", "-1", -1) and options.get("accelerator") != "cpu"
+    declare_processes(0 if uses_all and torch.cuda.device_count() else count * int(options.get("num_nodes", 1)))
 
 
 def check_strategy(strategy: Any) -> None:

@@ -1,10 +1,10 @@
 """The `orch torchrun` command that messages suggest for a script that `orch run` cannot train."""
 
-import math
 import shlex
 from collections.abc import Sequence
 
 from orch_core import plugins
+from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.job import JobSpec
 from orch_core.extras import EXTRAS, install_command
 
@@ -19,14 +19,25 @@ def for_arguments(arguments: Sequence[str]) -> str:
     return f"{install_command(EXTRAS[PLUGIN])} && {command}"
 
 
+def after_failure(spec: JobSpec, failure: Failure) -> str:
+    """Return the way out if the leader has ended a job because its workers differ, or else "".
+
+    A worker adds the way out to its own refusals, and knows more about the script: see `worker.refusals`.
+    """
+    differ = failure.kind == "drift" or (failure.kind == "configuration" and failure.step is not None)
+    if not differ or failure.exception:
+        return ""
+    return f"unless the script calls orch.init(), this runs it unchanged: {for_job(spec, spec.per_worker_batches or 1)}"
+
+
 def for_job(spec: JobSpec, processes: int = 0) -> str:
     """Return the `orch torchrun` command for a job's script and hosts, by default with a process for each worker."""
-    processes = processes or (spec.wrapper and spec.wrapper.processes) or spec.workers
+    processes = (spec.wrapper and spec.wrapper.processes) or processes or spec.workers
     if (cluster := spec.cluster) is None:
         where = ["--nproc-per-node", str(processes)]
     else:
-        hosts = math.ceil(processes / cluster.per_host)
-        where = ["--nnodes", str(hosts), "--nproc-per-node", str(cluster.per_host), "--on", str(cluster)]
+        per_host = max(count for count in range(1, cluster.per_host + 1) if processes % count == 0)
+        where = ["--nnodes", str(processes // per_host), "--nproc-per-node", str(per_host), "--on", str(cluster)]
         where += [word for name, value in cluster.options.items() for word in ("--on-opt", f"{name}={value}")]
         where += ["--send-folder"] if cluster.code else []
     if spec.wrapper is not None:

@@ -34,6 +34,7 @@ from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening
 from orch_runtime.worker.outputs.open_writers import open_for_writing
+from orch_runtime.worker.refusals import declare_processes
 from orch_runtime.worker.run import Run, adapter_session, current
 from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
 from orch_runtime.worker.sharded.local_shards import is_sharded, local, region

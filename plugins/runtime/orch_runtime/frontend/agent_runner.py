@@ -148,6 +148,8 @@ def closing_text(
     """Return the text that ends a job's output: its summary, its failure, and `advice` or how to resume it."""
     from orch_core.contracts import codec
     from orch_core.contracts.ids import process_name
+    from orch_runtime import torchrun_hint
+    from orch_runtime.agent.folder import read_description
     from orch_runtime.frontend.output import job_outcome
     from orch_runtime.frontend.output.display import failure_text, summary_text
 
@@ -156,6 +158,8 @@ def closing_text(
         text += failure_text(failure, path / "logs" / f"{process_name(failure.worker, failure.local_rank)}.out")
     if is_submitted and failure is not None and failure.exit_code == 2 and not summary.views:
         return text  # the command itself is wrong
+    if failure is not None and (way_out := torchrun_hint.after_failure(read_description(path).spec, failure)):
+        text += f"orch: {way_out}\n"
     return text + "".join(
         f"orch: {line}\n" for line in advice or job_outcome.read(path, codec.to_json(summary)).words()
     )

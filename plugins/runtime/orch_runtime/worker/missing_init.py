@@ -5,7 +5,8 @@ the source of the script and its own modules is searched for a possible call int
 refused. Otherwise the script continues, gets a warning after many steps, and fails if it ends without having used orch.
 
 If the script loads code by computed names, all of the user's code and configuration is searched. A script that updates
-its weights without an optimizer is judged in the same way, after a few updates.
+its weights without an optimizer is judged in the same way, after a few updates, and so is one that starts torchrun.
+The source thus only decides how early a script is refused: whatever it suggests, such a script never succeeds.
 """
 
 import ast
@@ -13,6 +14,7 @@ import importlib.util
 import io
 import os
 import re
+import subprocess
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
@@ -27,16 +29,24 @@ import orch_core
 from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_runtime.local.own_code import is_orch_module
-from orch_runtime.worker import loadable_code
+from orch_runtime.patch_registry import Patch
+from orch_runtime.worker import child_training, loadable_code
 from orch_runtime.worker.internals import manual_updates
 from orch_runtime.worker.internals.frame_variables import callers
 from orch_runtime.worker.session import Session
 
+PATCH = Patch(
+    "torch.optim.optimizer.register_optimizer_step_pre_hook", reason="Stops a script that trains without orch."
+)
 KIND = "integration"  # of the plugins that adapt frameworks
 PROBLEM = "the script trains without orch, so each worker would train a full copy of its own"
 USE_THE_API = (
     "call `run = orch.init()` and `run.prepare(model, optimizer)`, and loop over `run.epochs(n)` and "
     "`run.loader(...)`: see docs/guide/quick-start.md"
+)
+IN_CHILD = (
+    "the command does its work in child processes, which each worker would start again and orch cannot protect: give "
+    "`orch run` the script or module that they run"
 )
 WARNING_STEP = 200
 WARNING = (
@@ -46,7 +56,7 @@ WARNING = (
 _ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
 _CLASS = "(Trainer|Accelerator|LightningCLI)"
 _ADAPTED_IN_CODE = rf"""(\.\w*|import .*){_CLASS}\b|{_CLASS}([(),'"\n]|$| as )"""  # not within a sentence
-_DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}
+_DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "deepspeed"}
 _DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate", "run_module", "run_path"}
 
 
@@ -55,12 +65,14 @@ def refused(session: Session) -> Iterator[None]:
     """Run the script in this context. Raises ConfigurationError if it trains and does not use orch."""
     process, has_adapters = os.getpid(), session.setting.spec.integrations
     may_begin: bool | None = None  # decided at the first step
-    steps = 0
+    steps, has_updated, has_launched, times = 0, False, False, os.times()
 
     def is_without_orch() -> bool:
         return not session._begun and os.getpid() == process
 
     def after_manual_updates() -> None:
+        nonlocal has_updated
+        has_updated = True
         if not (has_adapters and _has_framework()):  # a library may calibrate a model, and then start a Trainer
             before_step()
 
@@ -75,16 +87,35 @@ def refused(session: Session) -> Iterator[None]:
         if (steps := steps + 1) == WARNING_STEP:
             print(WARNING, file=sys.stderr, flush=True)
 
+    def before_launch() -> None:
+        nonlocal has_launched
+        has_launched = True
+        if is_without_orch() and not _may_begin(has_adapters=has_adapters):
+            raise NeedsTorchrun(IN_CHILD, 1)
+
+    def has_delegated() -> bool:
+        return is_without_orch() and (has_launched or child_training.children_have_worked(times))
+
     watch = manual_updates.watched(lambda: may_begin is None and is_without_orch(), after_manual_updates)
-    with register_optimizer_step_pre_hook(before_step), watch:
+    with (
+        PATCH.hook(register_optimizer_step_pre_hook, before_step),
+        watch,
+        child_training.launchers_watched(before_launch),
+    ):
         try:
             yield
         except ValueError as error:
             if session._begun or not _is_from_framework_without_adapter(error, has_adapters=has_adapters):
                 raise
             raise _refusal(has_adapters=has_adapters) from error
-    if may_begin is not None and not session._begun:
+        except (SystemExit, subprocess.CalledProcessError) as error:
+            if not has_delegated() or _may_begin(has_adapters=has_adapters):
+                raise
+            raise NeedsTorchrun(f"a child process has failed, and {IN_CHILD}", 1) from error
+    if (may_begin is not None or has_updated) and not session._begun:
         raise _refusal(has_adapters=has_adapters)
+    if has_delegated():
+        raise NeedsTorchrun(IN_CHILD, 1)
 
 
 def _adapted() -> set[str]:

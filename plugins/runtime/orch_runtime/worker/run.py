@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker import refusals
 from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.loops.batch_loop import Batches
 from orch_runtime.worker.loops.epoch_loop import Epochs
@@ -39,6 +40,7 @@ def init() -> "Run":
         ConfigurationError: An ``ORCH_*`` environment variable has an invalid value.
     """
     run = current()
+    refusals.note_init()
     run._session.begin()
     return run
 

@@ -14,9 +14,9 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import BadStep, ConfigurationError, NeedsTorchrun, StrategyError
 from orch_core.contracts.ids import GlobalStep, Shard, process_name
 from orch_core.filesystem import write_atomically
-from orch_runtime import torchrun_hint
 from orch_runtime.local import local_ranks
 from orch_runtime.local.own_code import is_orch_file, is_orch_module
+from orch_runtime.worker import refusals
 from orch_runtime.worker.settings import WorkerSettings
 
 _INSTEAD = {  # variables that torchrun sets, and what to use instead
@@ -103,9 +103,8 @@ def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings,
     if isinstance(error, BadStep):  # no line of the script is to blame
         step, shard = GlobalStep(error.step), None if error.shard is None else Shard(error.shard)
         return Failure(setting.worker, "guard", message, "", step, shard, error.samples, at=at, remedy=error.remedy)
-    if _is_for_torchrun(error):
-        command = torchrun_hint.for_job(setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0)
-        message = f"{message.removesuffix('.')}. To run the script unchanged: {command}"
+    if (is_distributed := _is_for_torchrun(error)) or refusals.is_refusal(error):
+        message = f"{message.removesuffix('.')}. {refusals.way_out(error, setting.spec, is_distributed=is_distributed)}"
     return Failure(
         worker=setting.worker,
         kind=_kind(error),

@@ -1,0 +1,60 @@
+"""The way out with which every refusal of a script ends: a command of `orch torchrun`, or why there is none."""
+
+import traceback
+from dataclasses import dataclass
+
+from orch_core.contracts.errors import ConfigurationError, LoopError, NeedsTorchrun, PluginError
+from orch_core.contracts.job import JobSpec
+from orch_runtime import torchrun_hint
+from orch_runtime.local.own_code import is_orch_module
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer
+
+NO_COMMAND = "`orch torchrun` is no alternative, because the script calls orch.init()"
+# The errors of these modules are about the command line, the host or a checkpoint, and not about the script.
+NOT_ABOUT_SCRIPT = (
+    *("orch_core.", "orch_checkpoint_", "orch_sync_", "orch_runtime.checkpoints.", "orch_runtime.local."),
+    *(f"orch_runtime.worker.{name}" for name in ("checkpoint", "resume", "settings", "script_loader", "device_guard")),
+)
+
+
+@dataclass(slots=True)
+class _Script:
+    calls_init: bool = False
+    processes: int | None = None
+
+
+_script = _Script()
+
+
+def note_init() -> None:
+    """Record that the script itself has called ``orch.init()``, which does not work under `orch torchrun`."""
+    _script.calls_init = True
+
+
+def declare_processes(count: int) -> None:
+    """Record the number of processes that the script's framework demands under torchrun. 0: one per worker."""
+    _script.processes = count
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether orch has raised `error` because it cannot train the script as it is written."""
+    if isinstance(error, NeedsTorchrun | LoopError | StatesDiffer):
+        return True
+    if not isinstance(error, ConfigurationError) or isinstance(error, PluginError):
+        return False
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any(is_orch_module(name) and not name.startswith(NOT_ABOUT_SCRIPT) for name in modules[-1:])
+
+
+def way_out(error: BaseException, spec: JobSpec, *, is_distributed: bool) -> str:
+    """Return the last sentence of a refusal.
+
+    Unless the script `is_distributed`, the command has as many processes as the job stands for, usually one. More would
+    change its batch, or train separate copies.
+    """
+    if _script.calls_init:
+        return NO_COMMAND
+    is_distributed |= _script.processes == 0
+    asked = (error.processes if isinstance(error, NeedsTorchrun) else 0) or _script.processes
+    command = torchrun_hint.for_job(spec, asked or spec.per_worker_batches or (0 if is_distributed else 1))
+    return f"To run the script unchanged: {command}"
