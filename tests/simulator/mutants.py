@@ -77,6 +77,8 @@ old-agreement-ends-again: an end that was agreed without a leader does not outla
     leader.worker_lifecycle._record_exits: and report.generation == cluster_state.generation =>
 agent-leaves-before-main: agents stay until the main worker has completed the script
     agent.shutdown.Shutdown.is_over: and not main_worker.owes_end(cluster_state) =>
+setups-skip-the-main-worker: after a rollback, set-ups wait for a main worker that is between two attempts
+    worker.main_readiness.main_prepares: or cluster_state.is_rolling_back =>
 last-proposal-wins: a decision never changes
     leader.decisions.take_in: decided.setdefault(name, value) => decided[name] = value
 first-step-tolerates-nothing: a replacement's failed set-up does not end a job in its first step

@@ -39,6 +39,7 @@ class Job:
             started_at=self.started_at,
             worker=f"{slot}.{self.lives}",
             local_rank=0,
+            generation=0,
         )
         position = ScriptPosition(lambda: self.step, lambda: self.is_training, lambda: False, lambda: self.is_training)
         self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
@@ -125,8 +126,8 @@ def test_a_new_job_of_the_same_name_deletes_the_old_files(trained):
 
 
 def test_a_scratch_folder_is_cleared(job):
-    for number in range(3):
-        with job.worker():
+    for number, slot in enumerate(("w0", "w1", "w0")):
+        with job.worker(slot, is_killed=True):
             shutil.rmtree("scratch", ignore_errors=True)
             os.makedirs("scratch")
             append("scratch/data", "row\n")
@@ -191,6 +192,57 @@ def test_a_log_that_is_opened_at_the_first_step_is_not_lost(job):
     assert "log.earlier-1" in job.warnings[0]
 
 
+def test_a_log_that_each_process_begins_in_training_is_not_lost(job):
+    for row in ("1\n", "2\n"):
+        with job.worker():
+            job.train()
+            Path("log").write_text("")
+            append("log", row)
+    assert (read("log.earlier-1"), read("log")) == ("1\n", "2\n")
+
+
+def test_a_file_that_is_written_and_closed_between_two_steps_survives(job):
+    for rows in ("1\n", ""):
+        with job.worker(), open("results", "w") as file:
+            job.train()
+            file.write(rows)
+    assert read("results") == "1\n"
+
+
+def test_a_file_that_appears_after_a_stop_is_not_trainings(job):
+    with job.worker():
+        os.makedirs("data")
+        job.train()
+    Path("data/input").write_text("old")
+    os.utime("data/input", (time.time(),) * 2)
+    job.start_again(resumes=True)
+    with job.worker() as outputs:
+        outputs._setup.began_at += 60
+        Path("data/input").write_text("new")
+        job.train()
+    assert (os.listdir("data"), read("data/input")) == (["input"], "new")
+
+
+def test_a_joining_worker_does_not_delete_what_others_use(trained):
+    with pytest.raises(Restarted), trained.worker("w1"):
+        shutil.rmtree("out", ignore_errors=True)
+    with trained.worker("w1"):
+        shutil.rmtree("out", ignore_errors=True)
+        assert read("out/log") == "header\n1\n"
+        trained.train()
+
+
+def test_a_cache_beside_the_output_is_not_hidden(trained):
+    with trained.worker():
+        os.makedirs("vocabulary")
+        trained.train()
+    with pytest.raises(Restarted), trained.worker():
+        os.makedirs("out")
+    with trained.worker():
+        assert sorted(os.listdir()) == [".orch", "vocabulary"]
+        trained.train()
+
+
 def test_an_initial_save_does_not_replace_the_trained_one(trained):
     with trained.worker():
         torch.save("initial", "out/model.pt")
@@ -210,12 +262,12 @@ def test_lines_that_a_set_up_appends_again_stay_and_are_named(trained):
 def test_a_script_for_orch_may_trim_its_own_log(job):
     with job.worker(is_adapted=False):
         job.train()
-        append("log", "1\n2\n")
+        append("log", "1\n2\n3\n")
     job.start_again(resumes=True)
     with job.worker(is_adapted=False):
-        Path("log").write_text(read("log")[:2])
+        Path("log").write_text(read("log")[:4])
         job.train()
-    assert (read("log"), job.warnings) == ("1\n", [])
+    assert (read("log"), job.warnings) == ("1\n2\n", [])
 
 
 @pytest.mark.parametrize("has_successor", [False, True])
@@ -228,7 +280,7 @@ def test_files_return_after_a_kill_in_the_set_up_that_deleted_them(trained, has_
             trained.train()
     else:
         kept = KeptFiles(trained.folder / "outputs")
-        kept.put_back(kept.abandoned("job/"))
+        kept.put_back(kept.abandoned(f"{trained.folder}/"))
     assert read("out/log") == "header\n1\n"
 
 

@@ -17,6 +17,7 @@ main_first = importlib.import_module("orch_adapters.main_calls")
 class Session(SimpleNamespace):
     """A worker that counts how often it has to wait. The main worker is ready to train after the first wait."""
 
+    outputs = SimpleNamespace(note_barrier=lambda: None)
     waits = 0
     main_prepares = True
 

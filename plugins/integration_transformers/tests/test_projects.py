@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
@@ -93,3 +94,24 @@ def test_workers_with_different_settings_are_refused_before_any_update(tmp_path)
     assert ended.code == 2
     assert "the workers differ: with the same weights, samples and seeds" in ended.output
     assert not [*tmp_path.glob("out/*/checkpoint-*")]
+
+
+def test_the_main_workers_own_variables_pass_through_two_successors(tmp_path):
+    ended = run_project(tmp_path, script := LOOP.with_stem("best_on_main"), kills="w0@step-3 w0@step-6")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))
+
+
+def test_a_score_does_not_pass_on_without_its_weights_and_both_are_named_also_after_a_resume(tmp_path):
+    ended = run_project(tmp_path, script := LOOP.with_stem("best_on_main"), kills="w0@step-3", PADDING="100000")
+    assert torch.load(tmp_path / "out/best.pt")[:2] == [2, [4, 3, 2]]
+    (warning,) = ended.summary["warnings"]
+    assert "lacks the changes to best.score, best.weights, scores" in warning
+    assert warning in run_project(tmp_path, script, options="--resume", PADDING="100000").summary["warnings"]
+
+
+def test_a_librarys_log_survives_its_deletion_and_gets_each_missed_steps_own_values(tmp_path):
+    ended = run_project(tmp_path, script := LOOP.with_stem("library_log"), kills="w0@step-3")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert "training waits" not in ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))

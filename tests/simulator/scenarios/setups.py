@@ -4,6 +4,8 @@ from functools import partial
 
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.job import JobStatus
+from orch_runtime.protocol.worker.main_readiness import main_prepares
+from orch_runtime.protocol.worker.member import EVICTED
 from tests.simulator.play import Play, scenario
 
 _job = partial(
@@ -27,6 +29,25 @@ def _continues(play: Play) -> None:
 @_job(workers=4, steps=3, start_up_s=1.5, commit_s=0.4)
 def all_workers_propose_a_folder_at_once(play: Play) -> None:
     play.when(lambda: sum(bool(one.setup.proposals) for one in play.simulation.living()) > 1, play.reached)
+
+
+@_job(steps=10, rest_s=1.0, start_up_s=1.0, max_restarts=1)
+def the_main_worker_retries_its_setup_after_a_rollback(play: Play) -> None:
+    """The other workers' set-ups must keep waiting for what the main worker prepares."""
+
+    def retry() -> None:
+        play.worker("w0.2").exit_code = EVICTED
+        play.simulation.exited(play.worker("w0.2"))
+
+    def is_released() -> bool:
+        state = play.cluster_state
+        return state.is_rolling_back and not main_prepares(state) and "w0.3" not in play.simulation.workers
+
+    play.at_point("w0.1", "rest", lambda: True, play.kill("w0.1"))
+    play.when(play.lives("w0.2"), retry, play.reached)
+    released: list[bool] = []
+    play.when(is_released, lambda: released.append(True))
+    play.expect("nobody stops waiting for the main worker", lambda: not released)
 
 
 @_job()

@@ -451,7 +451,7 @@ class Agent:
             self._leader_connection.cluster_state,
         )
         kept = KeptFiles(folder)
-        for returned in kept.put_back(kept.abandoned(f"{self._folder.path.name}/")):
+        for returned in kept.put_back(kept.abandoned(f"{self._folder.path}/")):
             if returned.difference:
                 self.announce(returned.difference)
         if cluster_state is not None and cluster_state.status.final:

@@ -29,7 +29,9 @@ class Clash(StrEnum):
     """The rule for a kept file whose name has been given to a new file."""
 
     CONTINUE = "continue"  # a text log: the new lines follow the old ones
-    KEEP_BOTH = "keep both"
+    CONTINUE_IF_EMPTY = "continue if empty"  # the same, but a new log with more than a header supersedes the old one
+    KEEP_BOTH = "keep both"  # the kept file gets its name back, unless the new one is open
+    KEEP_BESIDE = "keep beside"  # the new file keeps the name
     DISCARD = "discard"  # the new file supersedes the kept one
 
 
@@ -71,7 +73,11 @@ class KeptFiles:
             elif not copies and (link := _link(path, kept, Path(beside, f".orch-{note.stem}"))):
                 kept = link
             else:
-                shutil.copy2(path, kept, follow_symlinks=False)
+                try:
+                    shutil.copy2(path, kept, follow_symlinks=False)
+                except OSError:
+                    kept.unlink(missing_ok=True)
+                    raise
             fields = {"path": path, "kept": kept.name and str(kept), "clash": clash, "owner": owner, "is_copy": copies}
             write_atomically(note, json.dumps(fields).encode())
 
@@ -167,11 +173,15 @@ def _put_back(path: str, kept: str, clash: Clash, *, is_copy: bool, is_in_use: b
     if os.path.islink(path) or os.path.islink(kept) or os.path.isdir(path):
         is_same = os.path.islink(path) and os.path.islink(kept) and os.readlink(path) == os.readlink(kept)
         return None if is_same else _keep_both(path, kept, is_in_use=False)
-    if clash is Clash.CONTINUE and is_text(kept):
+    if clash is Clash.CONTINUE_IF_EMPTY:
+        with open(path, "rb") as new:
+            if new.readline() and new.read(1):
+                return None
+    if clash in (Clash.CONTINUE, Clash.CONTINUE_IF_EMPTY) and is_text(kept):
         return _continue(path, kept, is_copy=is_copy)
     if not is_in_use and filecmp.cmp(path, kept, shallow=False):
         return None
-    return _keep_both(path, kept, is_in_use=is_in_use)
+    return _keep_both(path, kept, is_in_use=is_in_use or clash is Clash.KEEP_BESIDE)
 
 
 def _continue(path: str, kept: str, *, is_copy: bool) -> str | None:
@@ -195,7 +205,7 @@ def _continue(path: str, kept: str, *, is_copy: bool) -> str | None:
         with open(kept, "ab") as original:
             original.write(added)
         shutil.move(kept, path)
-    return f"{shown(path)} is continued, and also has the lines of the repeated set-up" if added else ""
+    return f"{shown(path)} is continued, but differs where the set-up has run again" if added else ""
 
 
 def _keep_both(path: str, kept: str, *, is_in_use: bool) -> str:
@@ -206,4 +216,4 @@ def _keep_both(path: str, kept: str, *, is_in_use: bool) -> str:
         return f"the script has begun {shown(path)} anew; what training had written there is now in {shown(other)}"
     os.rename(path, other)
     shutil.move(kept, path)
-    return f"a repeated set-up has written {shown(path)}; that version is now {shown(other)}, and training's is back"
+    return f"{shown(path)} was rewritten during a later set-up; it is restored, and the new version is {shown(other)}"

@@ -98,8 +98,9 @@ class Decisions:
         print(f"orch: {text}", file=sys.stderr, flush=True)
         if sum(known.startswith(WARNING) for known in self._known) >= WARNINGS_KEPT:
             name = f"{WARNING}the workers' output has further warnings"
+        has_no_leader = any(one.startswith(WARNING) and one not in self._bridge.decided for one in self._known)
         self.record(name, True)
-        if not self._is_local:
+        if not (self._is_local or has_no_leader):
             self._bridge.await_decision(name, DELIVERY_S)
 
     def for_manifest(self) -> dict[str, Any]:

@@ -108,7 +108,7 @@ class Session:
         self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
-        self._begun = False
+        self._begun = self._has_main_duties = False
         self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
@@ -200,6 +200,16 @@ class Session:
     def is_main(self) -> bool:
         return self.setting.place == 0 and self.setting.local_rank == 0
 
+    def note_main_test(self) -> None:
+        """Report that the script has asked for the main worker, so its end may need one. `begin` only guesses that."""
+        if (
+            self.uses_own_api
+            and not self._has_main_duties
+            and not torch.compiler.is_compiling()
+            and self.pid == os.getpid()
+        ):
+            self.set_main_duties(MainDuties.END)
+
     def prepare(self, *objects: Any) -> None:
         self._check_before_loops("run.prepare()")
         for obj in objects:
@@ -253,6 +263,7 @@ class Session:
 
     def set_main_duties(self, duties: MainDuties) -> None:
         """Report where the script needs its main worker. Call this before the loops."""
+        self._has_main_duties = True
         self._bridge.tell(main_duties=duties)
 
     def tell_doing(self, activity: str, *, in_trial: bool = False) -> None:

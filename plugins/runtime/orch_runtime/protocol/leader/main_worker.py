@@ -106,7 +106,8 @@ def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) ->
     """Handle a job whose workers have all exited after training, and whose main worker has not completed the script."""
     assert cluster_state.finished is not None
     if not cluster_state.main_duties:
-        return cluster_state.told(wall, EventKind.INCOMPLETE, INCOMPLETE)
+        warned = replace(cluster_state, warnings=(*cluster_state.warnings, INCOMPLETE))
+        return warned.told(wall, EventKind.INCOMPLETE, INCOMPLETE)
     finished, final = cluster_state.finished, ("", *cluster_state.named_checkpoints)[-1]
     repeats = sum(one.reason == REPEATS_END for one in cluster_state.rollbacks)
     is_saved = bool(final) and step_and_view(final)[0] == finished.steps

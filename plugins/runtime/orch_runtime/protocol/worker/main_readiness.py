@@ -9,11 +9,12 @@ AWAITS_MAIN = "paused: waits for the main worker"  # the activity of the members
 def main_prepares(cluster_state: ClusterState) -> bool:
     """Return whether the main worker's script has yet to reach its training loop.
 
-    An empty slot is waited for only before the first view: later the job trains without it.
+    An empty slot is waited for only while all workers start, before the first view or in a rollback. The main worker
+    may then be between two attempts at its set-up. Later the job trains without it.
     """
     slot = cluster_state.slots_by_id.get(MAIN)
     if cluster_state.is_ending or MAIN not in cluster_state.wanted_slot_set:
         return False
     if slot is None or slot.state is IncarnationState.GONE:
-        return cluster_state.view is None
+        return cluster_state.view is None or cluster_state.is_rolling_back
     return slot.state is IncarnationState.STARTING

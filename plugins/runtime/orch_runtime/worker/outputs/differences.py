@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.own_code import is_installed_file, is_orch_module
+from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
 NAMED = 8  # paths in a message
@@ -31,7 +32,7 @@ def is_of_tool(record: OutputRecord, path: str) -> bool:
 
 def main_only_files(record: OutputRecord, use: Use) -> list[str]:
     """Return the files that the main worker has used in this way, and that no other worker writes directly."""
-    return [path for path in record.paths(use, MAIN) if _writers(record, path) == [MAIN]]
+    return [path for path in record.paths(use, MAIN) if _writers(record, path) == [MAIN] and size_of(path)]
 
 
 def of_several_writers(record: OutputRecord) -> Iterator[str]:

@@ -3,7 +3,8 @@
 import os
 from collections.abc import Callable, Iterable
 
-from orch_runtime.local.kept_files import Clash, KeptFiles
+from orch_core.contracts.errors import OrchError
+from orch_runtime.local.kept_files import Clash, KeptFiles, shown
 from orch_runtime.worker.outputs.open_writers import OpenWriters
 from orch_runtime.worker.outputs.output_record import OutputRecord, folders_above
 
@@ -20,12 +21,20 @@ class FileKeeper:
     def keep(self, path: str, clash: Clash, *, copies: bool = False) -> None:
         """Set the present version of a file or an empty folder aside. See `KeptFiles.keep`."""
         outermost = [path, *filter(self._record.use_of, folders_above(path))][-1]
-        self._files.keep(path, clash, owner=self._owner, copies=copies, beside=os.path.dirname(outermost))
+        try:
+            self._files.keep(path, clash, owner=self._owner, copies=copies, beside=os.path.dirname(outermost))
+        except FileNotFoundError:  # another worker's set-up has kept and deleted it
+            pass
+        except OSError as error:  # the script must not take this for an error of its own call, and ignore it
+            raise OrchError(
+                f"the script would destroy {shown(path)}, which training has written, and orch cannot keep a copy "
+                f"({error.strerror}): make room in the job's folder, or move that file away"
+            ) from error
         self._paths.add(path)
 
     def adopt(self, *, from_all: bool) -> None:
-        """Take over the files that an earlier process of this slot, or any process, has not put back."""
-        self._paths.update(self._files.abandoned("" if from_all else self._owner))
+        """Take over the files that an earlier process of this slot, or any one of this host, has not put back."""
+        self._paths.update(self._files.abandoned(f"{os.path.dirname(self._owner[:-1])}/" if from_all else self._owner))
 
     def put_back(self) -> list[str]:
         """Put all files back, and return those that had been changed or deleted."""
@@ -44,11 +53,3 @@ def files_in(path: str) -> Iterable[str]:
     if os.path.islink(path) or not os.path.isdir(path):
         return [path]
     return (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
-
-
-def size_of(path: str) -> int:
-    """Return the size of a file, or 0 if there is none."""
-    try:
-        return os.path.getsize(path)
-    except OSError:
-        return 0

@@ -21,8 +21,8 @@ from pathlib import Path
 from orch_runtime.local.kept_files import Clash, shown
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
-from orch_runtime.worker.outputs.file_keeper import FileKeeper, size_of
-from orch_runtime.worker.outputs.open_writers import OpenWriters
+from orch_runtime.worker.outputs.file_keeper import FileKeeper
+from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 
 END = "the script's end"
 APPENDS_KEPT, READS_KEPT = 64, 100_000

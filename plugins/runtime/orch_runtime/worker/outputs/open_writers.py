@@ -5,6 +5,7 @@ import gc
 import io
 import os
 import stat
+import time
 import weakref
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from typing import Any
 
 BUFFERED = frozenset({io.BufferedWriter, io.BufferedRandom})
 FILES_KEPT = 64
+FREE_SEARCHES, SEARCH_SHARE = 4, 0.01  # later searches of all objects get at most this share of the time
 
 
 def open_for_writing() -> dict[int, str]:
@@ -31,6 +33,7 @@ class OpenWriters:
         self._files: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._sizes: dict[str, int] = {}
         self._opened: dict[str, int] = {}  # paths that may have an unknown object, with their size at the opening
+        self._searches, self._next_search_at = 0, 0.0
 
     def __bool__(self) -> bool:
         return bool(self._opened or self._sizes)
@@ -38,19 +41,22 @@ class OpenWriters:
     def note_open(self, path: str, size: int) -> None:
         self._opened[path] = size
 
-    def find(self) -> set[str]:
-        """Find the objects of the newly opened files that are still open, and return their paths."""
+    def find(self) -> None:
+        """Find the objects of the newly opened files that are still open."""
         opened, self._opened = self._opened, {}
         if not opened:
-            return set()
+            return
         wanted = {number: path for number, path in open_for_writing().items() if path in opened}
-        if wanted and len(self._files) < FILES_KEPT:  # the search of all objects is slow, and rarely needed
-            for one in [one for one in gc.get_objects() if type(one) in BUFFERED or type(one) is io.TextIOWrapper]:
-                with suppress(OSError, ValueError):
-                    if type(getattr(one, "buffer", one)) in BUFFERED and one.fileno() in wanted:
-                        path = self._files[one] = wanted[one.fileno()]
-                        self._sizes[path] = opened[path]
-        return {*wanted.values()}
+        began = time.monotonic()
+        is_affordable = self._searches < FREE_SEARCHES or began >= self._next_search_at
+        if not (wanted and is_affordable and len(self._files) < FILES_KEPT):
+            return
+        for one in [one for one in gc.get_objects() if type(one) in BUFFERED or type(one) is io.TextIOWrapper]:
+            with suppress(OSError, ValueError):
+                if type(getattr(one, "buffer", one)) in BUFFERED and one.fileno() in wanted:
+                    path = self._files[one] = wanted[one.fileno()]
+                    self._sizes[path] = opened[path]
+        self._searches, self._next_search_at = self._searches + 1, began + (time.monotonic() - began) / SEARCH_SHARE
 
     def flush(self) -> list[str]:
         """Flush the files, and return those whose size has changed since the last call."""
@@ -62,7 +68,8 @@ class OpenWriters:
             with suppress(OSError, ValueError):
                 file.flush()
                 self._sizes[path] = os.fstat(file.fileno()).st_size
-        return [path for path, size in self._sizes.items() if size != before.get(path, size)]
+        closed = {path: size_of(path) for path in before.keys() - self._sizes.keys()}
+        return [path for path, size in (self._sizes | closed).items() if size != before.get(path, size)]
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -77,16 +84,28 @@ class OpenWriters:
         before = {number: (path, os.fstat(number)) for number, path in open_for_writing().items() if path in paths}
         yield {path for path, _ in before.values()}
         for number, (path, status) in before.items():
-            if not os.path.samestat(status, now := os.stat(path)):
-                replacement = os.open(path, fcntl.fcntl(number, fcntl.F_GETFL))
-                os.dup2(replacement, number, inheritable=os.get_inheritable(number))
-                os.close(replacement)
-            elif now.st_size == status.st_size:
-                continue
-            os.lseek(number, 0, os.SEEK_END)
-            for file in [file for file, own in self._files.items() if own == path]:
-                file.seek(0, os.SEEK_END)
+            with suppress(FileNotFoundError):  # another worker's set-up has deleted it, and will put it back
+                self._continue_at_end(number, path, status)
         self.flush()
+
+    def _continue_at_end(self, descriptor: int, path: str, before: os.stat_result) -> None:
+        if not os.path.samestat(before, now := os.stat(path)):
+            replacement = os.open(path, fcntl.fcntl(descriptor, fcntl.F_GETFL))
+            os.dup2(replacement, descriptor, inheritable=os.get_inheritable(descriptor))
+            os.close(replacement)
+        elif now.st_size == before.st_size:
+            return
+        os.lseek(descriptor, 0, os.SEEK_END)
+        for file in [file for file, own in self._files.items() if own == path]:
+            file.seek(0, os.SEEK_END)
+
+
+def size_of(path: str) -> int:
+    """Return the size of a file, or 0 if there is none."""
+    try:
+        return os.path.getsize(path)
+    except OSError:
+        return 0
 
 
 def _is_closed(file: io.IOBase) -> bool:

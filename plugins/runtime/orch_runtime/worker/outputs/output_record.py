@@ -20,6 +20,7 @@ from typing import Any
 from orch_core.contracts.ids import MAIN
 
 PATHS_KEPT = 20_000  # beyond that, the folders of further paths are recorded, up to twice as many
+WARNINGS_KEPT = 30
 CLOCK_LAG_S = 0.02  # the kernel stamps files with a coarse clock
 FILE = re.compile(r"paths-(?P<run>\d+)-(?P<slot>.+)\.jsonl")
 
@@ -40,6 +41,7 @@ class Use(IntFlag):
     UNWATCHED = auto()  # directly, during training, and in code that no successor would repeat
     APPENDED_AT_END = auto()
     MOVED_AT_END = auto()  # the new name of training's output
+    REWRITTEN = auto()  # a log that training itself begins anew from time to time
 
 
 class OutputRecord:
@@ -51,6 +53,7 @@ class OutputRecord:
         began_at: The Unix time at which the first of the recorded runs started.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether a framework's adapter runs the script.
+        warnings: The warnings about files, as an ordered set.
     """
 
     def __init__(self, folder: Path, slot: str, started_at: float, *, resumes: bool) -> None:
@@ -59,7 +62,8 @@ class OutputRecord:
         self.uses: dict[str, dict[str, Use]] = {}
         self.barriers: dict[str, int] = {}
         self.began_at, self.trained_at, self.is_adapted = started_at, math.inf, False
-        self._setups: list[tuple[float, float]] = []  # the times between which a main worker has run its set-up
+        self.warnings: dict[str, None] = {}
+        self._pauses: dict[tuple[str, str, float], float] = {}  # the end of each, by slot, folder and beginning
         self._read_bytes: dict[str, int] = defaultdict(int)
 
     def forget_other_runs(self) -> None:
@@ -90,10 +94,18 @@ class OutputRecord:
         if use not in self.use_of(path, self.slot):
             self._write({"path": path.removeprefix(f"{self.root}/"), "use": use, "barriers": barriers})
 
-    def add_setup(self, began_at: float) -> None:
-        """Record that this process has run its set-up from `began_at` until now."""
-        if self.slot == MAIN or not self._setups:
-            self._write({"setup": [began_at, time.time()], "is_adapted": self.is_adapted})
+    def add_pause(self, folder: str, since: float) -> None:
+        """Record that new files in `folder`, or anywhere for "/", are not training's until this slot trains again."""
+        self._write({"pause": folder.removeprefix(f"{self.root}/"), "since": since})
+
+    def add_training(self) -> None:
+        """Record that this process has ended its set-up."""
+        if self.slot == MAIN or any(slot == self.slot for slot, _, _ in self._pauses):
+            self._write({"trains": time.time(), "is_adapted": self.is_adapted})
+
+    def add_warning(self, text: str) -> None:
+        if text not in self.warnings and len(self.warnings) < WARNINGS_KEPT:
+            self._write({"warning": text})
 
     @property
     def has_trained(self) -> bool:
@@ -103,7 +115,7 @@ class OutputRecord:
         """Record when a framework began to train, for a job whose record is lost or older than this format."""
         self.refresh()
         if not self.has_trained:
-            self._write({"setup": [trained_at, trained_at], "is_adapted": True})
+            self._write({"trains": trained_at, "is_adapted": True})
 
     def use_of(self, path: str, slot: str | None = None) -> Use:
         """Return how one slot has used `path`, or by default all of them."""
@@ -131,13 +143,13 @@ class OutputRecord:
             return True
         if stat.S_ISDIR(status.st_mode) or not any(Use.FOLDER in one for one in above):
             return False
-        setups = [*self._setups, (before, math.inf)]
-        is_from_setup = any(begin - CLOCK_LAG_S <= status.st_mtime <= end for begin, end in setups)
-        return status.st_mtime > self.trained_at and not is_from_setup and Use.WRITTEN_IN_SETUP not in use
+        pauses = [(since, end) for (_, folder, since), end in [*self._pauses.items()] if is_within(path, folder)]
+        is_paused = any(since - CLOCK_LAG_S <= status.st_mtime <= end for since, end in (*pauses, (before, math.inf)))
+        return status.st_mtime > self.trained_at and not is_paused and Use.WRITTEN_IN_SETUP not in use
 
     def _files(self) -> list[tuple[str, str, str]]:
         try:
-            matches = map(FILE.fullmatch, os.listdir(self._folder))
+            matches = map(FILE.fullmatch, sorted(os.listdir(self._folder)))
         except OSError:
             return []
         return [(match[0], match["run"], match["slot"]) for match in matches if match]
@@ -150,12 +162,20 @@ class OutputRecord:
                 file.write(f"{json.dumps(entry)}\n")
 
     def _apply(self, slot: str, entry: dict[str, Any]) -> None:
-        if "setup" in entry:
-            self._setups.append((entry["setup"][0], entry["setup"][1]))
-            self.trained_at = min(self.trained_at, entry["setup"][1])
-            self.began_at = min(self.began_at, self.trained_at)
-            self.is_adapted |= entry["is_adapted"]
-            return
+        match entry:
+            case {"trains": at, "is_adapted": is_adapted}:
+                ended = [key for key, end in self._pauses.items() if key[0] == slot and key[2] <= at < end]
+                self._pauses |= dict.fromkeys(ended, at)
+                self.trained_at, self.began_at = min(self.trained_at, at), min(self.began_at, at)
+                self.is_adapted |= is_adapted
+            case {"pause": folder, "since": since}:
+                self._pauses.setdefault((slot, os.path.join(self.root, folder).rstrip("/"), since), math.inf)
+            case {"warning": text}:
+                self.warnings[text] = None
+            case {"path": _}:
+                self._apply_use(slot, entry)
+
+    def _apply_use(self, slot: str, entry: dict[str, Any]) -> None:
         path, use = os.path.join(self.root, entry["path"]), Use(entry["use"])
         users = self.uses.setdefault(path, {})
         users[slot] = users.get(slot, Use.NONE) | use

@@ -9,11 +9,13 @@ import sys
 import time
 from collections.abc import Callable
 
+from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import Clash, shown
 from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
-from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in, size_of
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
 from orch_runtime.worker.outputs.hidden_paths import HiddenPaths
+from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import PATHS_KEPT, OutputRecord, Use, folders_above, is_within
 
 DESTRUCTIVE = (Operation.TRUNCATE, Operation.REMOVE, Operation.RENAME)
@@ -85,13 +87,16 @@ class RepeatedSetup:
         self._changed.add(event.path)
         if not os.path.lexists(event.path):
             use |= Use.CREATED_IN_SETUP
+            if Use.FOLDER in self._record.use_of(event.path) and self._record.slot != MAIN:
+                self._record.add_pause(event.path, time.time())  # a scratch folder, which the set-up fills anew
             self.created.update([] if self._record.use_of(event.path, self._record.slot) else [event.path])
         self._record.add(event.path, use, self.barriers)
 
     def _clash(self, path: str) -> Clash:
+        is_log = Use.LOG in self._record.use_of(path)
         if path in self._read and not self._record.is_adapted:  # a script for orch may trim its log to `run.step`
-            return Clash.DISCARD
-        return Clash.CONTINUE if Use.LOG in self._record.use_of(path) else Clash.KEEP_BOTH
+            return Clash.CONTINUE_IF_EMPTY if is_log else Clash.DISCARD
+        return Clash.CONTINUE if is_log else Clash.KEEP_BOTH
 
     def _keep_moved(self, event: FileEvent) -> None:
         moved = [path for path in files_in(event.source) if path not in self._changed and self.is_output(path)]
@@ -105,19 +110,25 @@ class RepeatedSetup:
     def hideable(self, error: str) -> set[str]:
         """Return the outermost paths of other processes of the job that may have caused `error`.
 
-        Paths that only set-ups have written outside the project and its output folders, such as caches, are left out.
+        What set-ups have created outside of the output folders, such as a cache, is left out unless `error` names it.
+        If no output folder is known yet, any folder that they have created in the project may be one.
         """
         record = self._record
         record.refresh()
         outputs = record.paths(Use.WRITTEN)
         above = {folder for path in outputs for folder in folders_above(path)}
         found = {path for path in outputs if not differences.is_of_tool(record, path)}
-        for path in record.paths(Use.CREATED_IN_SETUP):
-            places = [path, *filter(record.use_of, folders_above(path))]
-            is_output = any(one in above or one in error or Use.DECLARED in record.use_of(one) for one in places)
-            is_mine = path in self.created and len(record.uses[path]) == 1
-            is_near = (is_output or is_within(path, record.root)) and not differences.is_of_tool(record, path)
-            found.update([path] if (is_near or path in error) and not is_mine else [])
+        created = [
+            path
+            for path in record.paths(Use.CREATED_IN_SETUP)
+            if (path not in self.created or len(record.uses[path]) > 1) and not differences.is_of_tool(record, path)
+        ]
+
+        def is_output(path: str) -> bool:
+            return path in above or shown(path) in error or Use.DECLARED in record.use_of(path)
+
+        likely = [path for path in created if any(map(is_output, (path, *filter(record.use_of, folders_above(path)))))]
+        found.update(likely or (path for path in created if is_within(path, record.root) and os.path.isdir(path)))
         for folder in record.paths(Use.DECLARED):
             found.update(path for path in files_in(folder) if record.is_output(path, self.began_at))
         return {path for path in found if found.isdisjoint(folders_above(path))}
@@ -141,7 +152,7 @@ class RepeatedSetup:
 
     def _make_absent(self, event: FileEvent) -> None:
         """Set a hidden file aside, so that the script's call finds none, as it expects."""
-        path, clash = event.path, Clash.CONTINUE if event.operation is Operation.APPEND else Clash.DISCARD
+        path, clash = event.path, Clash.CONTINUE if event.operation is Operation.APPEND else Clash.KEEP_BOTH
         self._keeper.keep(path, self._clash(path) if self.is_output(path) else clash)
         if event.operation is not Operation.REMOVE:
             os.unlink(path)

@@ -3,6 +3,7 @@
 import os
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,10 +17,10 @@ from orch_runtime.local.kept_files import Clash, KeptFiles, is_text, link_folder
 from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
-from orch_runtime.worker.outputs.file_keeper import FileKeeper, size_of
+from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, InterruptedBlock
-from orch_runtime.worker.outputs.open_writers import OpenWriters
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
+from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
+from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, folders_above, is_within
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
 from orch_runtime.worker.settings import WorkerSettings
@@ -40,6 +41,7 @@ class ScriptPosition:
     has_reached_loops: Callable[[], bool]
     is_fast_forwarding: Callable[[], bool]
     is_training: Callable[[], bool]
+    runs_again: Callable[[], bool] = bool  # whether a resumed job will repeat the present code
 
 
 class ScriptOutputs:
@@ -60,7 +62,7 @@ class ScriptOutputs:
         warn: Callable[[str], None],
         restart: Callable[[str], NoReturn],
     ) -> None:
-        self._setting, self._position, self._warn, self._restart = setting, position, warn, restart
+        self._setting, self._position, self._report, self._restart = setting, position, warn, restart
         self.may_be_adapted = False
         self._is_watching = self._has_main_gap = False
         self._manner = Use.DIRECT | Use.UNWATCHED  # of the script thread's writes
@@ -102,11 +104,13 @@ class ScriptOutputs:
         record.forget_other_runs()
         record.refresh()
         self._earlier = {path: uses[name] for path, uses in record.uses.items() if name in uses}
-        self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder.name}/{name}/", record, self._writers, self._warn)
+        self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
         self._keeper.adopt(from_all=False)
         self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
         self._setup.put_back()
+        self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
+            record.add_pause("/", self._setup.began_at)
             self._is_later_main, self._has_main_gap = bool(self._earlier), incarnation > 1
             self._block = InterruptedBlock(
                 folder / "block", run, self._keeper, self._writers, self._warn, first_run=record.began_at
@@ -116,7 +120,7 @@ class ScriptOutputs:
                     f"training is complete, but the main worker has died in the code after it. orch does not run that "
                     f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
                 )
-        self._retry = SetupRetry(folder / f"retry-{name}", run)
+        self._retry = SetupRetry(folder / f"retry-{name}", f"{run} {setting.generation}")
         if self._retry.remedy is Remedy.HIDE_OUTPUT:
             self._setup.hide(self._setup.hideable(self._retry.error))
         self._is_watching = True
@@ -130,9 +134,14 @@ class ScriptOutputs:
             if self._block is not None:
                 self._block.end()
                 self._report_second_folders()
+                self._record.add_pause("/", time.time() + CLOCK_LAG_S)
             self._keeper.put_back()
             self._report_writers()
         self._is_watching = False
+
+    def _warn(self, text: str) -> None:
+        self._record.add_warning(text)
+        self._report(text)
 
     def _is_own(self, path: str) -> bool:
         return any(is_within(path, folder) for folder in (self._store, *self._folders))
@@ -261,13 +270,15 @@ class ScriptOutputs:
         self._writers.flush()
         self._setup.end()
         self._retry.succeed()
-        self._record.add_setup(self._setup.began_at)
+        self._record.add_training()
         self._is_in_setup = False
         for path in self._writers.sizes:
             if os.path.isfile(path) and not is_text(path):  # a compressor may keep all that training writes
                 self._record.add(path, Use.WRITTEN | Use.HELD)
         if self._block is None:
             return
+        for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
+            self._report(text)
         step, logs = self._position.step(), self._record.paths(Use.DIRECT | Use.LOG)
         if self._block.logged_at > step and logs:
             self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
@@ -288,18 +299,23 @@ class ScriptOutputs:
         if self._is_in_setup and is_script and self._position.is_training() and not self._position.is_fast_forwarding():
             self._end_setup()
         if self._is_in_setup:
+            is_first_try = self._joins_others and is_script and not self._retry.remedy
+            if is_first_try and event.operation is Operation.REMOVE and self._setup.is_output(path):
+                self.retry_setup(f"it would delete {shown(path)}, which other workers may be using")
             self._setup.observe(event)
         elif not differences.is_of_tool(self._record, path):
             if is_script and self._block is not None:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
-            if event.operation is not Operation.READ:
+            if event.operation is Operation.READ and path in self._earlier:  # a rewrite will keep what it needs
+                self._earlier[path] &= ~(Use.HELD | Use.LOG)
+            elif event.operation is not Operation.READ:
                 self._observe_training(event, self._manner if is_script and not event.is_descriptor else Use.NONE)
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
-            if path in self._earlier:
-                self._earlier[path] &= ~Use.HELD
+        if event.operation in OPENS and path in self._earlier:
+            self._earlier[path] &= ~(Use.HELD | Use.LOG)
 
     def _protect_checkpoint(self, path: str) -> None:
         """Keep the set-up from deleting orch's checkpoints, which other workers may be reading."""
@@ -316,9 +332,12 @@ class ScriptOutputs:
             if any(Use.MOVED_AT_END in self._earlier.get(one, Use.NONE) for one in (path, *folders_above(path))):
                 self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
             return
-        if operation is Operation.TRUNCATE and Use.HELD in earlier and size_of(path):
-            self._keeper.keep(path, Clash.KEEP_BOTH, copies=True)  # a log that each process opens at its first step
         use = Use.WRITTEN if os.path.lexists(path) else Use.WRITTEN | Use.CREATED
+        if operation is Operation.TRUNCATE and size_of(path):
+            if earlier & (Use.HELD | Use.LOG) and not (is_end or Use.REWRITTEN in earlier):
+                self._keeper.keep(path, Clash.KEEP_BESIDE, copies=True)  # each process begins it at its first step
+            elif Use.LOG in self._record.use_of(path):
+                use |= Use.REWRITTEN
         if operation is Operation.MAKE_FOLDER:
             if not is_within(self._record.root, path):
                 self._record.add(path, use if Use.CREATED in use else Use.FOLDER)
@@ -332,6 +351,8 @@ class ScriptOutputs:
         self._note(path, use | manner | (Use.LOG if operation is Operation.APPEND else Use.NONE))
 
     def _note(self, path: str, use: Use) -> None:
+        if Use.LOG in use and self._position.runs_again():
+            self._warn(f"a resumed job runs the end of the stopped epoch again, so {shown(path)} gets its lines twice")
         if self._block is not None and Use.UNWATCHED in use:
             if Use.LOG in use:
                 self._block.note_log(self._position.step())

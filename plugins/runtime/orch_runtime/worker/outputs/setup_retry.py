@@ -20,14 +20,14 @@ class Remedy(StrEnum):
 
 
 class SetupRetry:
-    """One slot's note about its last set-up, in the run that started at `run`.
+    """One slot's note about its last set-up, which counts only within `run`: one generation of one run.
 
     Attributes:
         remedy: The remedy for the present attempt.
         error: The message with which the last attempt failed.
     """
 
-    def __init__(self, file: Path, run: float) -> None:
+    def __init__(self, file: Path, run: str) -> None:
         self._file, self._run = file, run
         self.remedy, self.error = Remedy.NONE, ""
         with suppress(OSError, ValueError):
