@@ -42,7 +42,7 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 def adopt(framework: str) -> None:
     """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""
     import orch_adapters
-    from orch_integration_lightning import loggers
+    from orch_integration_lightning import loggers, prediction_writers
     from orch_integration_lightning.strategy import OnOrch, strategy_of
 
     module = importlib.import_module(framework)
@@ -85,6 +85,7 @@ def adopt(framework: str) -> None:
     PATCH.set(kind, "__init__", make)
     PATCH.set(kind, "fit", fit)
     loggers.adopt(framework)
+    prediction_writers.adopt(module)
     orch_adapters.watch(kind, "is_global_zero", "global_rank")
     orch_adapters.watch(module.LightningModule, "global_rank")
     orch_adapters.show_world_size(kind, "world_size", lambda trainer: trainer.strategy.processes)

@@ -24,7 +24,14 @@ import torch
 import orch_adapters
 from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, curve_name, say
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_integration_lightning import device_batches, log_replay, loggers, setup_hooks, unsupported_settings
+from orch_integration_lightning import (
+    device_batches,
+    log_replay,
+    loggers,
+    provisional_checkpoints,
+    setup_hooks,
+    unsupported_settings,
+)
 from orch_integration_lightning.logged_curves import LoggedCurves
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
@@ -97,15 +104,16 @@ class OnOrch:
     def overrides(self, *hooks: str) -> bool:
         """Return whether the module or a callback has one of these hooks from outside Lightning."""
         owners = (self.lightning_module, *self._trainer.callbacks)
-        methods = [getattr(type(owner), name, None) for owner in owners for name in hooks]
+        methods = [getattr(owner, name, None) for owner in owners for name in hooks]
         package = self.framework.partition(".")[0]
-        return any(method is not None and method.__module__.partition(".")[0] != package for method in methods)
+        modules = (str(getattr(method, "__module__", "")) for method in methods if method is not None)
+        return any(module.partition(".")[0] != package for module in modules)
 
     # ---------------------------------------------------------------- one of several workers
 
     @property
     def root_device(self) -> torch.device:
-        is_cpu = type(self.accelerator).__name__ == "CPUAccelerator"
+        is_cpu = isinstance(self.accelerator, self._part("accelerators").CPUAccelerator)
         return torch.device("cpu") if is_cpu else self.run.device
 
     @property
@@ -294,7 +302,11 @@ class OnOrch:
         self._epochs.close()
         self._is_training = False
         self.run.log()
+        unsaved = [one for one in self._trainer.checkpoint_callbacks if getattr(one, "last_model_path", None) == ""]
         call_hooks()
+        if self.training.session.is_stopped and self.run.is_main:
+            for path in filter(None, (callback.last_model_path for callback in unsaved)):
+                provisional_checkpoints.mark(path)
 
     def teardown(self) -> None:
         for owner, name in self._replaced:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from orch_core import Run
+from orch_integration_lightning import provisional_checkpoints
 from orch_runtime.api.patches import Patch
 
 PATCH = Patch(
@@ -44,6 +45,7 @@ class Files:
             part = f"{path}.part"
             write(part)
             os.replace(part, path)
+            provisional_checkpoints.unmark(path)
 
         self.once(act)
 
@@ -55,7 +57,7 @@ class Files:
 
     def _exists(self, callback: Any, path: Any, trainer: Any) -> bool:
         def look() -> bool:
-            return bool(callback._fs.exists(path))
+            return bool(callback._fs.exists(path)) and not provisional_checkpoints.is_marked(path)
 
         return bool(self._run.once(look)) if self._is_shared() else look()
 

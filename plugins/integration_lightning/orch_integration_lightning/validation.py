@@ -2,9 +2,11 @@
 
 The Trainer's own loop runs on every worker. Its first batch is the real one. For each other batch the loop gets a
 :class:`Row` with what some worker has logged and counted in torchmetrics objects. Rows are applied in the order of the
-data. If `validation_step` changes anything else, or if a hook looks at batches, every worker validates everything.
+data. If `validation_step` changes anything else or asks for its rank or a logger, or if a hook looks at batches, every
+worker validates everything.
 """
 
+import importlib
 import inspect
 from collections.abc import Iterator
 from itertools import islice
@@ -17,12 +19,14 @@ from orch_adapters import Outcome, Training
 from orch_integration_lightning import log_replay
 
 BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
-WRITERS = {"logger", "loggers", "is_global_zero", "global_rank"}  # a step that uses these names needs the main worker
+RANK_PROPERTIES = ("is_global_zero", "global_rank", "local_rank", "loggers")  # of the Trainer
+WRITERS = {"logger", *RANK_PROPERTIES}  # a step with these names is not even tried, which at worst costs time
 
 
 class ValidatingStrategy(Protocol):
     """The part of orch's Lightning strategy that :class:`SharedBatches` uses."""
 
+    framework: str
     lightning_module: Any
     training: Training
     step_arguments: tuple[Any, ...]
@@ -62,7 +66,9 @@ class SharedBatches:
             return
         first, *others = islice(self._loader.batch_sampler, self._limit())
         yield from orch_adapters.load(self._loader, [first])
-        outcomes = orch_adapters.share(self._strategy.training, self._loader, others, self._validate)
+        package = importlib.import_module(self._strategy.framework)
+        ranks = {package.Trainer: RANK_PROPERTIES, package.utilities.rank_zero_only: ("rank",)}
+        outcomes = orch_adapters.share(self._strategy.training, self._loader, others, self._validate, (), ranks)
         if outcomes is None:
             yield from orch_adapters.load(self._loader, others)
         else:

@@ -1,18 +1,20 @@
 """The Trainer's evaluations during training: the workers share the batches, and each gets all results.
 
 So `compute_metrics` sees all rows on every worker. The Trainer's own loop runs afterwards over row numbers, and finds
-the result of each batch ready. Every worker evaluates everything if `prediction_step` changes the script's objects,
-if the loader does not read a map-style dataset completely and in order, or if `include_for_metrics` has "inputs".
+the result of each batch ready. Every worker evaluates everything if `prediction_step` changes the script's objects or
+asks for its rank, if the loader does not read a map-style dataset completely and in order, or if
+`include_for_metrics` has "inputs".
 """
 
 from collections.abc import Sequence
 from typing import Any
 
 import torch
+from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
-from transformers import Trainer
+from transformers import Trainer, TrainingArguments
 
 import orch_adapters
 from orch_adapters import Outcome, Training
@@ -20,6 +22,10 @@ from orch_integration_transformers import trl_token_count
 
 ROWS = "orch's row numbers"
 CLOCKED = ("_runtime", "_per_second", "_time")  # the endings of metrics that depend on a worker's clock
+RANK_ATTRIBUTES = {
+    Accelerator: ("is_main_process", "is_local_main_process", "process_index", "local_process_index"),
+    TrainingArguments: ("process_index", "local_process_index"),
+}
 
 
 class Evaluates(Trainer):
@@ -61,7 +67,9 @@ class Evaluates(Trainer):
         loader, rows = evaluation.loader, inputs[ROWS].tolist()
         if not rows[0]:  # the Trainer has made everything ready for its first batch
             lists = [trl_token_count.lists_of("eval")]
-            evaluation.outcomes = orch_adapters.share(training, loader, [*loader.batch_sampler], predict, lists)
+            evaluation.outcomes = orch_adapters.share(
+                training, loader, [*loader.batch_sampler], predict, lists, RANK_ATTRIBUTES
+            )
         if evaluation.outcomes is None:
             results = predict(next(orch_adapters.load(loader, [rows])), 0)
         else:

@@ -1,0 +1,44 @@
+"""Rows that a Lightning script writes for epochs, validation batches and predictions appear exactly once."""
+
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import LiveJob
+from tests.support.projects import ENVIRONMENT, assert_same_files, run_alone, run_project
+
+pytestmark = pytest.mark.live
+
+SCRIPT = Path(__file__).parent / "scripts" / "outputs.py"
+
+
+def stop(folder, step, *options):
+    env = ENVIRONMENT | {"STOP_AT": str(step), "ASKS": "decorator"}
+    with LiveJob(folder, SCRIPT, workers=2, shards=None, options=["--coordinators", "1", *options], env=env) as job:
+        job.until("the step", lambda: (folder / "waiting").exists() or None)
+        job.orch("stop")
+        (folder / "stopping").touch()
+        return job.finish()
+
+
+@pytest.mark.parametrize("step", [3, *(pytest.param(step, marks=pytest.mark.thorough) for step in (15, 16, 20))])
+def test_a_stopped_and_resumed_job_writes_the_files_of_lightning_alone(tmp_path, step):
+    stopped = stop(tmp_path, step)
+    assert step <= stopped.summary["steps"] < step + 12, stopped.output
+    ended = run_project(tmp_path, SCRIPT, options="--resume", ASKS="decorator")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))
+
+
+def test_a_validation_step_whose_helper_asks_for_the_main_process_is_not_shared(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, ASKS="trainer")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    rows = (tmp_path / "out" / "validated.csv").read_text().splitlines()
+    assert rows == [f"{step} {index}" for step in (16, 32, 48) for index in range(16)]
+
+
+def test_rows_that_a_shared_validation_has_missed_are_reported(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, ASKS="variable")
+    assert "only a part of the batches at step 16" in str(ended.summary["warnings"]), ended.output
+    rows = (tmp_path / "out" / "validated.csv").read_text().splitlines()
+    assert rows[-32:] == [f"{step} {index}" for step in (32, 48) for index in range(16)]
