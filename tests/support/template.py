@@ -13,6 +13,7 @@ import json
 import multiprocessing.process
 import os
 import signal
+import site
 import socket
 import sys
 import threading
@@ -164,6 +165,7 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
     if order.environment.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
         sys.path[:0] = order.environment["PYTHONPATH"].split(os.pathsep)
     forking.adapt(order.environment)
+    site.USER_BASE = site.USER_SITE = None  # they are computed again from the new environment
     _show(order)
     _open_streams(order.environment, "-u" in warm.split_flags(order.command)[0])
     forking.renew()

@@ -1,0 +1,27 @@
+"""Tests of which imports the fork server leaves to the workers."""
+
+import pytest
+
+from orch_runtime.worker.internals import import_effects
+
+
+@pytest.mark.parametrize(
+    ("code", "reasons"),
+    [
+        ("os.getenv('HOME'), os.environ.copy(), random.random(), numpy.random.rand(), torch.rand(1)", []),
+        ("os.getenv('RANK')", ["library reads RANK"]),
+        ("'LOCAL_RANK' in os.environ", ["library reads LOCAL_RANK"]),
+        ("os.chdir('..')", ["an import sets the working directory"]),
+        ("random.seed(91)", ["an import sets Python's seed"]),
+        ("numpy.random.seed(91)", ["an import sets NumPy's seed"]),
+        ("torch.manual_seed(torch.initial_seed() ^ 1)", ["an import sets torch's seed"]),
+    ],
+)
+def test_an_import_is_rejected_if_a_fork_would_change_its_effect(code, reasons, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for name in import_effects.VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    found = []
+    with import_effects.checked(found.append):
+        exec(f"import os, random, numpy, torch\n{code}", {"__name__": "library"})
+    assert found == reasons
