@@ -252,6 +252,9 @@ def _apply(table: Table, path: Path, operation: str, value: Any) -> bool:
         if entry is not None and entry.kind is Kind.DICTIONARY:
             return True
         return (created := new_dictionary(value)) is not None and table.rebind(path, created)
+    if path in table.weights and entry is not None:
+        source = table.entries[value].value if operation == ALIAS and value in table.entries else value
+        return source is present or overwrite(present, source)
     if operation == ALIAS:
         return value in table.entries and table.rebind(path, table.entries[value].value)
     value = copied(value)

@@ -8,14 +8,27 @@ differences are all that it lacks.
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from itertools import chain, islice
+from types import FrameType
 from typing import Any
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from orch_adapters import object_changes
+from orch_adapters.nested_items import NestedItems, relink
 from orch_adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot, checksum
-from orch_adapters.script_variables import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
+from orch_adapters.script_variables import (
+    COLLECTIONS,
+    MANY,
+    SCALARS,
+    Entry,
+    Kind,
+    Path,
+    ScriptObjects,
+    Table,
+    scopes_of,
+    shown,
+)
 from orch_runtime.api.training import LoopVariables
 
 TEMPORARY_BYTES = 64 << 10  # the last loss is worth sending, the last logits are not
@@ -37,14 +50,27 @@ class ScriptState:
         self._lost: list[Path] = []
         self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
         self._loaded: set[Path] = set()
+        self._nested = NestedItems(Table())
 
     def begin(self) -> None:
         """Record the objects as they are when training begins."""
-        entries = self._objects.table(complete=True).entries
+        table = self._objects.table(complete=True)
+        entries, self._nested = table.entries, NestedItems(table)
+        self._objects.initial_ids = _ids(entries)
         self._initial = {path: (fingerprint_of(entry), id(entry.value)) for path, entry in entries.items()}
         self._small = {
             path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
         }
+
+    def backdate(self, earlier: Mapping[Path, Any], now: Mapping[Path, Any]) -> None:
+        """Count what has changed between two results of :func:`fingerprints` as changed by training."""
+        for path in [path for path in self._initial if earlier.get(path) != now.get(path)]:
+            self._small.pop(path, None)
+            if path in earlier:
+                self._initial[path] = earlier[path], self._initial[path][1]
+            else:
+                del self._initial[path]
+                self._objects.initial_ids.pop(path, None)
 
     def begin_loop(self) -> None:
         """Record what the code before an epoch's first batch has created. A new worker runs that code, too.
@@ -54,6 +80,7 @@ class ScriptState:
         """
         entries, self._held = self._objects.table().entries, None
         self._set_up = {path: fingerprint_of(entry) for path, entry in entries.items() if path not in self._initial}
+        self._objects.loop_ids = _ids(entries)
 
     def existed(self, path: Path) -> bool:
         """Return whether `path` had a value when training began."""
@@ -75,26 +102,48 @@ class ScriptState:
         self._held = None
 
     def state_dict(self) -> dict[str, Any]:
-        entries = self._objects.table(complete=True).entries
-        if (held := self._held) is not None:
-            watched = self._objects.table().entries
-            always = {path: entry for path, entry in entries.items() if path not in watched}
-            entries = always | {
-                path: entry._replace(value=held.before(path)) if entry.kind is Kind.VALUE else entry
-                for path, entry in held.table.entries.items()
-            }
+        entries, held = self._entries(), self._held
         found: Changes = {path: (REMOVE, None) for path in self._initial if path not in entries and len(path) > 2}
-        defaults = []
-        for path, entry in entries.items():
-            fingerprint, identity = self._initial.get(path, (None, 0))
-            if (present := fingerprint_of(entry)) != fingerprint:
-                defaults += [path] if self._set_up.get(path) == present else []
-                operation, value = object_changes.change_to(entry)
-                original = entry if held is None else held.table.entries.get(path, entry)
-                is_in_place = operation == BIND and id(original.value) == identity
-                can_send = object_changes.can_send(value, self._limit(path))
-                found[path] = (OVERWRITE if is_in_place else operation, value) if can_send else (UNSENDABLE, None)
-        return {"changes": found, "defaults": defaults}
+        paths = {id(entry.value): path for path, entry in entries.items() if entry.kind is not Kind.ALIAS}
+        moved = {  # names that have left their first object to another of its first names
+            path
+            for path, identity in self._objects.initial_ids.items()
+            if self._objects.initial_ids.get(paths.get(identity, ())) == identity
+            and not isinstance(entries[paths[identity]].value, tuple)
+            and (path not in entries or id(entries[path].value) != identity)
+        }
+        defaults, links = [], {}
+        for path, original in entries.items():
+            is_moved = moved and any(path[:length] in moved for length in range(2, len(path) + 1))
+            fingerprint, identity = (None, 0) if is_moved else self._initial.get(path, (None, 0))
+            entry = original
+            if held is not None and entry.kind is Kind.VALUE and held.table.entries.get(path) is entry:
+                entry = entry._replace(value=held.before(path))
+            if (present := fingerprint_of(entry)) == fingerprint:
+                continue
+            defaults += [path] if self._set_up.get(path) == present else []
+            operation, value = object_changes.change_to(entry)
+            if not object_changes.can_send(value, self._limit(path)):
+                operation, value = UNSENDABLE, None
+            if operation == BIND and (own := self._nested.links(path, original.value, paths)):
+                links[path] = own
+            found[path] = OVERWRITE if operation == BIND and id(original.value) == identity else operation, value
+        return {"changes": found, "defaults": defaults, "moved": sorted(moved, key=str), "links": links}
+
+    def _entries(self) -> dict[Path, Entry]:
+        """Return the complete table's entries, with those of the held snapshot in place of the present ones."""
+        entries = self._objects.table(complete=True).entries
+        if self._held is None:
+            return entries
+        watched = self._objects.table().entries
+        always = {path: entry for path, entry in entries.items() if path not in watched}
+        weights = {id(one.value): path for path, one in always.items() if one.kind is Kind.VALUE and len(path) > 2}
+        return always | {
+            path: Entry(Kind.ALIAS, entry.value, weights[id(entry.value)])
+            if isinstance(entry.value, nn.Parameter) and id(entry.value) in weights
+            else entry
+            for path, entry in self._held.table.entries.items()
+        }
 
     def _limit(self, path: Path) -> float:
         if path[:2] in self._objects.temporaries:
@@ -103,12 +152,15 @@ class ScriptState:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._held = None
-        table = self._objects.table(complete=True)
+        table = self._objects.table(complete=True, moved={*state.get("moved", ())})
         own = {path for path in state["defaults"] if table.has(path)}
         touched = (self._loaded | self._objects.changing) & self._small.keys()
         wanted = {path: (OVERWRITE, self._small[path]) for path in touched} | state["changes"]
         self._loaded |= wanted.keys()
+        originals = {path: self._nested.originals(path) for path in state.get("links", ()) if path not in own}
         lost = object_changes.apply(table, {path: change for path, change in wanted.items() if path not in own})
+        for path, items in originals.items():
+            relink(table, path, state["links"][path], items)
         # Reading a variable that was never set fails by itself. Only stale values need a message.
         self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
 
@@ -156,6 +208,15 @@ def listed(paths: Collection[Path]) -> str:
     """Return the first few paths, for a message."""
     names = [*dict.fromkeys(map(shown, paths))]
     return ", ".join(names[:NAMED]) + (f" (and {len(names) - NAMED} more)" if len(names) > NAMED else "")
+
+
+def fingerprints(frame: FrameType) -> dict[Path, Any]:
+    """Return a fingerprint of each of the script's values that can be reached from `frame`."""
+    return {path: fingerprint_of(entry) for path, entry in ScriptObjects(scopes_of(frame)).table().entries.items()}
+
+
+def _ids(entries: Mapping[Path, Entry]) -> dict[Path, int]:
+    return {path: id(entry.value) for path, entry in entries.items() if type(entry.value) not in SCALARS}
 
 
 def _is_small(entry: Entry) -> bool:

@@ -5,6 +5,9 @@ whatever an adapter adds, such as a trainer. It follows dictionaries, lists of o
 script's own classes, and library objects that hold only plain data. Every other object is opaque: the table shows
 when a name is bound to another one, but not what happens inside it.
 
+An object with several names is listed under the name that has referred to it longest, because a new worker has that
+name too. Its other names, such as the variable of a loop, are aliases.
+
 The runtime's `object_snapshots.py` also follows references, but cannot serve here. It only undoes a replay in one
 process, so it knows objects by identity, visits the nearest first, and stops at a budget. A path of this table is sent
 to other workers and stored in checkpoints, so it must not depend on a budget, and it names only state that can be sent.
@@ -20,7 +23,7 @@ import random
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
 from types import (
@@ -64,6 +67,8 @@ _DICTIONARIES: dict[str, Any] = {
     **{f"defaultdict({kind.__name__})": functools.partial(defaultdict, kind) for kind in (list, int, float, dict)},
 }
 
+_training_packages: set[str] = set()  # installed packages that count as the script
+
 
 class Kind(StrEnum):
     """The kind of value that an entry of the table holds."""
@@ -93,6 +98,7 @@ class Table:
     entries: dict[Path, Entry] = field(default_factory=dict)
     holders: dict[Path, Any] = field(default_factory=dict)
     metrics: dict[Path, Any] = field(default_factory=dict)  # torchmetrics objects
+    weights: set[Path] = field(default_factory=set)  # the tensors of modules, which can only be written in place
 
     def has(self, path: Path) -> bool:
         """Return whether `path` has a value, even one of a type that the table skips, such as a function."""
@@ -160,6 +166,9 @@ class ScriptObjects:
         self.ignored: set[Path] = set()
         self.temporaries: set[Path] = set()  # variables that each pass sets before it reads them
         self.changing: set[Path] = set()  # values that passes are known to change
+        self.initial_ids: dict[Path, int] = {}  # of the values when training began
+        self.loop_ids: dict[Path, int] = {}  # of the values when the present loop began
+        self.lists_unprepared = False  # whether schedulers and optimizers that are not prepared get entries
         self._owners: dict[int, Any] = {}
         self._scalars: dict[Path, _Scalars] = {}  # of the newest table
         self._prepared: dict[int, Any] = {}
@@ -187,19 +196,23 @@ class ScriptObjects:
         names = {base.__module__ for instance in instances for base in type(instance).__mro__ if is_own(base)}
         self.scopes |= {name: vars(sys.modules[name]) for name in sorted(names) if name not in self.scopes}
 
-    def table(self, *, complete: bool = False, scopes: Mapping[str, Any] | None = None) -> Table:
+    def table(
+        self, *, complete: bool = False, scopes: Mapping[str, Any] | None = None, moved: Collection[Path] = ()
+    ) -> Table:
         """Walk the scopes, and return a table of the variables, attributes and items that are reachable from them.
 
         Args:
             complete: Include temporaries, and the weights of modules that are not prepared.
             scopes: Replacements for some of the scopes.
+            moved: Paths that are about to be bound anew, so that their objects are listed under other names.
         """
-        walk = _Walk(self, complete)
+        walk = _Walk(self, complete, moved)
         for name, holder in {**self.scopes, **(scopes or {})}.items():
             walk.table.holders[name,] = holder
             for key, value in [*holder.items()]:
                 if not key.startswith("__") and (complete or (name, key) not in self.temporaries):
                     walk.visit((name, key), value)
+        walk.visit_newer_names()
         self._scalars = walk.scalars
         return walk.table
 
@@ -239,7 +252,10 @@ class ScriptObjects:
 
 
 class _Walk:
-    def __init__(self, objects: ScriptObjects, complete: bool) -> None:
+    def __init__(self, objects: ScriptObjects, complete: bool, moved: Collection[Path]) -> None:
+        self._moved = moved
+        self._ids = objects.initial_ids  # names that do not match these are visited later
+        self._newer: list[tuple[Path, Any]] = []
         self._objects, self._complete, self._ignored = objects, complete, objects.ignored
         self._seen: dict[int, Path] = {}
         self._skipped: set[int] = set()  # an ignored object is ignored under its other names, too
@@ -258,9 +274,22 @@ class _Walk:
             self.table.entries[path] = Entry(Kind.VALUE, value)
         elif id(value) in self._seen and not isinstance(value, tuple):
             self.table.entries[path] = Entry(Kind.ALIAS, value, self._seen[id(value)])
-        elif not _is_skipped(kind) and (id(value) not in self._objects._prepared or isinstance(value, nn.Module)):
+        elif id(value) in self._objects._prepared and not isinstance(value, nn.Module):
+            return
+        elif _is_skipped(kind) and not (self._objects.lists_unprepared and _is_optimizing(kind)):
+            return
+        elif self._ids and (self._ids.get(path) != id(value) or path in self._moved):
+            self._newer.append((path, value))
+        else:
             self._seen[id(value)] = path
             self._enter(path, value)
+
+    def visit_newer_names(self) -> None:
+        """Visit the names that were bound during training: first those from before the present loop, then the rest."""
+        for ids in (self._objects.loop_ids, {}):
+            self._ids, waiting, self._newer = ids, self._newer, []
+            for path, value in waiting:
+                self.visit(path, value)
 
     def _enter(self, path: Path, value: Any) -> None:
         entries, kind = self.table.entries, cast(Any, type(value))
@@ -282,7 +311,9 @@ class _Walk:
             self.table.holders[path] = state = _GeneratorState(value)
             for name, packed in state.items():
                 self.visit((*path, name), packed)
-        elif self._objects.follows(value):
+        elif isinstance(value, torch.optim.Optimizer):
+            entries[path] = Entry(Kind.OPAQUE, value)
+        elif isinstance(value, torch.optim.lr_scheduler.LRScheduler) or self._objects.follows(value):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
             self._attributes(path, value)
         elif is_own(kind) or not _is_private(path):  # libraries keep handles and caches in private attributes
@@ -326,7 +357,8 @@ class _Walk:
                 self.visit((*own, "_buffers"), part._buffers)
         if self._complete:
             for name, tensor in (*model.named_parameters(), *model.named_buffers()):
-                if id(tensor) not in self._seen:
+                self.table.weights.add((*path, name))
+                if self._seen.get(id(tensor), ())[-2:-1] != ("_buffers",):
                     self.visit((*path, name), tensor)
 
 
@@ -431,7 +463,15 @@ def _is_own_module(name: str) -> bool:
     package, file = name.partition(".")[0], getattr(sys.modules.get(name), "__file__", None)
     if file is None or package in sys.stdlib_module_names or package in _FRAMEWORKS or package.startswith("orch_"):
         return False
-    return package == _main_package() or not (is_installed_file(file) or is_installed_file(os.path.realpath(file)))
+    if package in (_main_package(), *_training_packages):
+        return True
+    return not (is_installed_file(file) or is_installed_file(os.path.realpath(file)))
+
+
+def count_as_script(frame: FrameType) -> None:
+    """Treat the package whose code runs in `frame` as a part of the script, even if it is installed."""
+    _training_packages.add(frame.f_globals.get("__name__", "").partition(".")[0])
+    _is_own_module.cache_clear()
 
 
 def _main_package() -> str:
@@ -475,6 +515,13 @@ def _is_skipped(kind: type) -> bool:
     return (
         issubclass(kind, (*_CODE, *_DATA, *_RESTORED_ELSEWHERE)) or package in _WITHOUT_STATE or package[:5] == "orch_"
     )
+
+
+@functools.cache
+def _is_optimizing(kind: type) -> bool:
+    """Return whether a class is an optimizer or a scheduler, and not Accelerate's wrapper of a prepared one."""
+    kinds = torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler
+    return issubclass(kind, kinds) and package_of(kind) != "accelerate"
 
 
 def _dictionary_type(value: dict[Any, Any]) -> str:

@@ -1,0 +1,83 @@
+"""The identity of tensors and collections inside a list or tuple, which is sent to other workers as one value.
+
+After ``averages = list(teacher.parameters())``, a list of equal copies would no longer update the teacher. So a state
+has *links* besides such a value, which say which of its items the receiver already has.
+"""
+
+import weakref
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, TypeAlias
+
+import numpy as np
+from torch import Tensor
+
+from orch_adapters.object_changes import COPIED_ITEMS, NESTED_ITEMS, is_equal, overwrite
+from orch_adapters.script_variables import SCALARS, Kind, Path, Table
+
+MAX_DEPTH = 3
+
+Keys: TypeAlias = tuple[Any, ...]  # the indices and keys that lead from a value to one of its items
+#: For an item: its keys when training began, if it was there, and its own path in the table, if it has one.
+Links: TypeAlias = dict[Keys, tuple[Keys | None, Path | None]]
+
+
+class NestedItems:
+    """The tensors and arrays that the collections of `table` hold when training begins."""
+
+    def __init__(self, table: Table) -> None:
+        self._initial = {
+            path: {keys: weakref.ref(one) for keys, one in _nested(entry.value) if isinstance(one, Tensor | np.ndarray)}
+            for path, entry in table.entries.items()
+            if entry.kind is Kind.VALUE and type(entry.value) not in SCALARS
+        }
+
+    def links(self, path: Path, value: Any, paths: Mapping[int, Path]) -> Links:
+        """Return the links of the collection `value` at `path`. `paths` has the table's objects by their ids."""
+        initial = {id(reference()): keys for keys, reference in self._initial.get(path, {}).items()}
+        found = {keys: (initial.get(id(one)), paths.get(id(one))) for keys, one in _nested(value)}
+        return {keys: link for keys, link in found.items() if any(link)}
+
+    def originals(self, path: Path) -> dict[Keys, Any]:
+        """Return the items that `path` held when training began, or None for those that have been freed."""
+        return {keys: reference() for keys, reference in self._initial.get(path, {}).items()}
+
+
+def relink(table: Table, path: Path, links: Links, originals: Mapping[Any, Any]) -> None:
+    """Replace the copies in the collection that has arrived at `path` with this worker's own objects."""
+
+    def linked(value: Any, keys: Keys) -> Any:
+        first, name = links.get(keys, (None, None))
+        own, named = originals.get(first), table.entries.get(name or ())
+        if own is not None and (is_equal(own, value) or overwrite(own, value)):
+            if name and named and named.value is not own and name not in table.weights:
+                table.rebind(name, own)
+            return own
+        if named is not None:
+            return named.value
+        items = {key: new for key, one in _items(value) if (new := linked(one, (*keys, key))) is not one}
+        if items and isinstance(value, tuple):
+            return tuple.__new__(type(value), (items.get(index, one) for index, one in enumerate(value)))
+        for key, one in items.items():
+            value[key] = one
+        return value
+
+    if (entry := table.entries.get(path)) is not None and (whole := linked(entry.value, ())) is not entry.value:
+        table.rebind(path, whole)
+
+
+def _nested(value: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Any]]:
+    for key, item in _items(value) if len(keys) < MAX_DEPTH else ():
+        if not isinstance(item, tuple):
+            yield (*keys, key), item
+        yield from _nested(item, (*keys, key))
+
+
+def _items(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the items of a collection that are not scalars. Long collections are taken for data, and give none."""
+    if not isinstance(value, list | tuple | deque | dict) or len(value) > COPIED_ITEMS:
+        return ()
+    if not isinstance(value, dict) and len(value) > NESTED_ITEMS and type(value[-1]) in SCALARS:
+        return ()
+    items = value.items() if isinstance(value, dict) else enumerate(value)
+    return [(key, item) for key, item in items if type(item) not in SCALARS]
