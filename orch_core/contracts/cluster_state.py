@@ -236,7 +236,7 @@ class Training:
     @property
     def steps(self) -> int | None:
         """The total number of training steps, counted as a DataLoader would, or None if it cannot be predicted."""
-        if not (self.regular and self.samples):
+        if not (self.regular and self.samples) or self.epochs >= 2**31 - 1:  # a loop that counts no epochs
             return self.limit
         steps = self.epochs * self.batches(self.samples) + self.extra
         return steps if self.limit is None else min(steps, self.limit)

@@ -29,14 +29,22 @@ from orch_adapters.main_worker.statements import is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.rank_state import RankObjects, RankState
-from orch_adapters.script_state import EarlierState, EarlierVariables, listed
-from orch_adapters.script_variables import is_own, is_own_module, scopes_of, script_frames
+from orch_adapters.script_state import EarlierState, EarlierVariables, fingerprints, listed
+from orch_adapters.script_variables import count_as_script, is_own, is_own_module, scopes_of, script_frames
 from orch_adapters.shard_checksums import checksum_share
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.training import MicroBatchLoader, Training, ranks_of, say, start
 from orch_adapters.variable_liveness import parsed
 from orch_adapters.world_size import show_world_size, world_size_for
-from orch_runtime.api.training import Generators, readers, sample_checksum
+from orch_runtime.api.patches import Patch
+from orch_runtime.api.training import (
+    Generators,
+    adapter_session,
+    calling_frames,
+    readers,
+    sample_checksum,
+    shift_readers,
+)
 
 __all__ = [
     "APPEND",
@@ -47,19 +55,24 @@ __all__ = [
     "Interleaved",
     "MicroBatchLoader",
     "Outcome",
+    "Patch",
     "Piece",
     "RankObjects",
     "RankState",
     "Snapshot",
     "Training",
+    "adapter_session",
     "as_data_loader",
     "avoid_own_checkpoint",
+    "calling_frames",
     "checksum_share",
     "claim_folder",
     "continues_experiment",
+    "count_as_script",
     "count_tokens",
     "curve_name",
     "decide",
+    "fingerprints",
     "from_main",
     "install_setup",
     "is_from_earlier_release",
@@ -83,6 +96,7 @@ __all__ = [
     "script_frames",
     "settle",
     "share",
+    "shift_readers",
     "show_world_size",
     "start",
     "wait_for_main",

@@ -9,6 +9,7 @@ no second run of the body, so it also works for loops that orch cannot repeat, s
 """
 
 import ast
+import functools
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
@@ -26,7 +27,7 @@ from orch_adapters.object_changes import SENT_BYTES, Snapshot
 from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.script_variables import SCALARS, Variables, package_of, scope_name, scopes_of, script_frames
 from orch_adapters.training import MicroBatchLoader, Training, undoable
-from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.errors import LoopError, NeedsTorchrun
 from orch_runtime.api.training import (
     ITEMS,
     AdapterLoop,
@@ -48,15 +49,25 @@ class CustomLoop(AdapterLoop):
         name: Distinguishes this loader from the script's other ones.
         joins_within: Whether a new worker can start in the middle of a loop whose body cannot be repeated.
         loss_factor: Turns the loss that is differentiated into the one that orch shows.
+        continues: Whether the script is still in the loop in which it has read the previous pass.
     """
 
+    shifts_slices = True
+
     def __init__(
-        self, training: Training, loader: MicroBatchLoader, name: str, *, joins_within: bool, loss_factor: float = 1.0
+        self,
+        training: Training,
+        loader: MicroBatchLoader,
+        name: str,
+        *,
+        joins_within: bool,
+        loss_factor: float = 1.0,
+        continues: bool = False,
     ) -> None:
         super().__init__(training.session, loader)
         self._training, self._micro_batches, self._name = training, loader, name
         self._joins_within, self._loss_factor = joins_within, loss_factor
-        self._has_begun = False
+        self._has_begun, self._continues = False, continues
         self._before: Snapshot | None = None  # when the present run of the body began
         self._observed = Outcome()  # at its backward pass
         self._loss: Tensor | None = None
@@ -86,26 +97,32 @@ class CustomLoop(AdapterLoop):
     def _begin(self, frame: FrameType) -> None:
         training, self._has_begun = self._training, True
         training.objects.scopes |= scopes_of(frame)
-        training.state.begin_loop()
+        if self._continues:
+            training.state.release()
+        else:
+            training.state.begin_loop()
         try:
-            self._body = found = Body.of(self, frame)
+            self._body = found = Body.of(self, frame, remembers_refusal=True)
         except LoopError as error:
             reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
             if training.ranks:
-                raise ConfigurationError(
-                    f"--per-worker-batches needs a plain loop over the data, but {reason}"
-                ) from error
-            if training.run.shards > 1:
+                raise NeedsTorchrun(f"--per-worker-batches needs a plain loop over the data, but {reason}") from error
+            if training.run.shards > 1 and not self._continues:
                 training.report_obstacle(reason, remedy="`for batch in loader:` would let them share each batch")
             self._micro_batches.decide = lambda micro_batches, shards: Division.NONE
             if not self._joins_within:
                 self._forbid_joins_within_epochs()
             return
-        training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
+        training.site = f"{self._name} {_checksum(found.loop):08x}"
         scope = scope_name(found.frame)
         assigned = {name for name in found.assigned_anew if not training.state.existed((scope, name))}
         self._temporaries = found.targets | assigned
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
+
+    @property
+    def number(self) -> int:
+        """The index of the present batch in its pass."""
+        return self._given - 1
 
     @property
     def is_repeated(self) -> bool:
@@ -294,6 +311,11 @@ class CustomLoop(AdapterLoop):
                 if isinstance(own, Tensor) or not object_changes.is_equal(own, value):
                     holder[key] = value.to(own.device) if isinstance(own, Tensor) else value
         self._places, self._merged = {}, Outcome()
+
+
+@functools.cache
+def _checksum(loop: ast.For) -> int:
+    return zlib.crc32(ast.dump(loop).encode())
 
 
 def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.Access]) -> Iterator[tuple[str, Slot]]:

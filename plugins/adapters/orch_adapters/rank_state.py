@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from orch_adapters.object_changes import BIND, OVERWRITE, overwrite
+from orch_adapters.object_changes import OVERWRITE, overwrite
 from orch_adapters.script_state import ScriptState, fingerprint_of
 from orch_adapters.script_variables import Kind, Path, ScriptObjects, Table
 from orch_adapters.shard_checksums import shard_checksum
@@ -54,6 +54,7 @@ class RankState(ScriptState):
         super().__init__(objects)
         self._rank, self._gather = rank, gather
         self._collected: tuple[dict[Path, _Stored], dict[Path, int]] = {}, {}
+        self._names: dict[str, Any] = {}  # the entries of the collected state about objects with several names
 
     def begin_since(self, before: dict[Path, Any]) -> None:
         """Begin, and always save the values that have changed since `before`, a result of `RankObjects.fingerprints`.
@@ -68,7 +69,9 @@ class RankState(ScriptState):
     def collect(self) -> None:
         """Find the changes for :meth:`write`. This needs no other rank, so it may fail on one alone."""
         entries, own = self._objects.table(complete=True).entries, {}
-        for path, (operation, value) in self.state_dict()["changes"].items():
+        state = self.state_dict()
+        self._names = {key: state[key] for key in ("moved", "links") if state[key]}
+        for path, (operation, value) in state["changes"].items():
             packer, offsets = Packer(), entries[path].detail if isinstance(value, Tensor) else None
             own[path] = _Stored(operation, packer.pack(value, ""), packer.tensors, offsets)
         self._collected = own, {path: stored.digest for path, stored in own.items()}
@@ -84,6 +87,8 @@ class RankState(ScriptState):
             for path, stored in own.items()
         }
         torch.save(content, folder / f"script-{self._rank}.pt")
+        if self._names:
+            torch.save(self._names, folder / f"script-names-{self._rank}.pt")
 
     def read(self, folder: FilePath, ranks: int, device: torch.device, *, is_resized: bool) -> list[Path]:
         """Restore the state that so many ranks have written. After a resize, return what differed between them."""
@@ -94,7 +99,8 @@ class RankState(ScriptState):
         }
         own = {path: _Stored(*(stored or files[0][path])) for path, stored in files[source].items()}
         found = [(rank, path, _Stored(*one)) for rank, file in files.items() for path, one in file.items() if one]
-        table, changes, copied = self._objects.table(complete=True), {}, set()
+        names = torch.load(file, weights_only=True) if (file := folder / f"script-names-{source}.pt").exists() else {}
+        table, changes, copied = self._objects.table(complete=True, moved=names.get("moved", ())), {}, set()
         self._objects.changing |= self.state_dict()["changes"].keys()  # by callbacks that a resume calls again
         for path, stored in [*((path, one) for _, path, one in found if is_resized and one.offsets), *own.items()]:
             if _copy_in_place(table, path, stored):
@@ -102,7 +108,7 @@ class RankState(ScriptState):
             else:
                 changes[path] = stored.operation, unpack(stored.packed, stored.tensors, device)
         self._objects.changing -= copied
-        self.load_state_dict({"changes": changes, "defaults": []})
+        self.load_state_dict({"changes": changes, "defaults": [], **names})
         return [path for rank, path, stored in found if is_resized and rank and not stored.offsets]
 
 
@@ -117,9 +123,7 @@ def _copy_in_place(table: Table, path: Path, stored: _Stored) -> bool:
     if entry is None or entry.kind is not Kind.VALUE or not all(map(torch.is_tensor, (entry.value, value))):
         return False
     if not (stored.offsets or entry.detail):
-        holder = table.holders.get(path[:-1])
-        is_of_module = stored.operation == BIND and isinstance(holder, dict) and "_modules" in holder
-        return (stored.operation == OVERWRITE or is_of_module) and overwrite(entry.value, value)
+        return (stored.operation == OVERWRITE or path in table.weights) and overwrite(entry.value, value)
     target, origin = entry.value.detach(), (0,) * value.dim()
     for dimension, (here, there) in enumerate(zip(entry.detail or origin, stored.offsets or origin, strict=True)):
         first, end = max(here, there), min(here + target.shape[dimension], there + value.shape[dimension])

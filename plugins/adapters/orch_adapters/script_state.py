@@ -6,7 +6,7 @@ differences are all that it lacks.
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain, islice
 from types import FrameType
 from typing import Any
@@ -51,12 +51,14 @@ class ScriptState:
         self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
         self._loaded: set[Path] = set()
         self._nested = NestedItems(Table())
+        self.has_begun_loop = False
+        self.skips_iterators = False  # in warnings, because the adapter restores or names them
 
     def begin(self) -> None:
         """Record the objects as they are when training begins."""
         table = self._objects.table(complete=True)
         entries, self._nested = table.entries, NestedItems(table)
-        self._objects.initial_ids = _ids(entries)
+        self._objects.initial_ids = table.ids
         self._initial = {path: (fingerprint_of(entry), id(entry.value)) for path, entry in entries.items()}
         self._small = {
             path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
@@ -78,9 +80,10 @@ class ScriptState:
         Unless the loop changes these values, that worker keeps its own. They may depend on the worker, as in
         ``writer = SummaryWriter() if is_main else None``.
         """
-        entries, self._held = self._objects.table().entries, None
+        table, self._held = self._objects.table(), None
+        entries = table.entries
         self._set_up = {path: fingerprint_of(entry) for path, entry in entries.items() if path not in self._initial}
-        self._objects.loop_ids = _ids(entries)
+        self._objects.loop_ids, self.has_begun_loop = table.ids, True
 
     def existed(self, path: Path) -> bool:
         """Return whether `path` had a value when training began."""
@@ -161,6 +164,9 @@ class ScriptState:
         lost = object_changes.apply(table, {path: change for path, change in wanted.items() if path not in own})
         for path, items in originals.items():
             relink(table, path, state["links"][path], items)
+        if self.skips_iterators:
+            iterators = {path for path, entry in table.entries.items() if isinstance(entry.value, Iterator)}
+            lost = [path for path in lost if path not in iterators]
         # Reading a variable that was never set fails by itself. Only stale values need a message.
         self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
 
@@ -212,11 +218,9 @@ def listed(paths: Collection[Path]) -> str:
 
 def fingerprints(frame: FrameType) -> dict[Path, Any]:
     """Return a fingerprint of each of the script's values that can be reached from `frame`."""
-    return {path: fingerprint_of(entry) for path, entry in ScriptObjects(scopes_of(frame)).table().entries.items()}
-
-
-def _ids(entries: Mapping[Path, Entry]) -> dict[Path, int]:
-    return {path: id(entry.value) for path, entry in entries.items() if type(entry.value) not in SCALARS}
+    objects = ScriptObjects(scopes_of(frame))
+    objects.lists_unprepared = True
+    return {path: fingerprint_of(entry) for path, entry in objects.table().entries.items()}
 
 
 def _is_small(entry: Entry) -> bool:

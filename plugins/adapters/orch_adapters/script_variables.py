@@ -98,6 +98,7 @@ class Table:
     entries: dict[Path, Entry] = field(default_factory=dict)
     holders: dict[Path, Any] = field(default_factory=dict)
     metrics: dict[Path, Any] = field(default_factory=dict)  # torchmetrics objects
+    ids: dict[Path, int] = field(default_factory=dict)  # of the values that are not scalars
     weights: set[Path] = field(default_factory=set)  # the tensors of modules, which can only be written in place
 
     def has(self, path: Path) -> bool:
@@ -274,15 +275,20 @@ class _Walk:
             self.table.entries[path] = Entry(Kind.VALUE, value)
         elif id(value) in self._seen and not isinstance(value, tuple):
             self.table.entries[path] = Entry(Kind.ALIAS, value, self._seen[id(value)])
-        elif id(value) in self._objects._prepared and not isinstance(value, nn.Module):
-            return
-        elif _is_skipped(kind) and not (self._objects.lists_unprepared and _is_optimizing(kind)):
+            self.table.ids[path] = id(value)
+        elif not self._is_listed(value):
             return
         elif self._ids and (self._ids.get(path) != id(value) or path in self._moved):
             self._newer.append((path, value))
         else:
-            self._seen[id(value)] = path
+            self._seen[id(value)], self.table.ids[path] = path, id(value)
             self._enter(path, value)
+
+    def _is_listed(self, value: Any) -> bool:
+        kind: Any = type(value)
+        if id(value) in self._objects._prepared and not isinstance(value, nn.Module):
+            return False
+        return not _is_skipped(kind) or (self._objects.lists_unprepared and _is_optimizing(kind))
 
     def visit_newer_names(self) -> None:
         """Visit the names that were bound during training: first those from before the present loop, then the rest."""

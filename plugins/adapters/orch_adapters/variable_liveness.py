@@ -15,7 +15,8 @@ Position = tuple[int, int]  # line and column
 def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
     """Return the variables, attributes and items that `frame` may read after its current call, before assigning them.
 
-    Only the source after the call is analysed, so reads further up in the next iteration of a loop are not found.
+    A missed read would see a part of a batch, so these count too: what other functions read of the frame's variables,
+    what an outer loop reads before the inner one, and everything if the source calls `locals()` or its like.
     If `frame` runs a copy of a part of a function, pass the original as `function`: its source is analysed instead.
     """
     return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)
@@ -25,7 +26,41 @@ def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[
 def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
     _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
     scope = scope_of(function)
-    return frozenset(() if scope is None else _reads(scope.body, (line or 0, column or 0), set()))
+    if scope is None:
+        return frozenset((name,) for name in (*function.co_varnames, *function.co_cellvars))
+    after = line or 0, column or 0
+    found = {*_reads(scope.body, after, set()), *_read_by_functions(scope), *_read_by_outer_loops(scope, after)}
+    if any(_reads_by_name(node) and _end(node) > after for node in ast.walk(scope)):
+        found |= {(name,) for name in _stored(scope)}
+    return frozenset(found)
+
+
+def _read_by_functions(scope: ast.AST) -> Iterator[Access]:
+    """Yield what the functions inside `scope` read of variables that are not their own."""
+    for node in ast.iter_child_nodes(scope):
+        if isinstance(node, ast.FunctionDef | ast.Lambda):
+            own = _stored(node) | {one.arg for one in ast.walk(node) if isinstance(one, ast.arg)}
+            declared = (one.names for one in ast.walk(node) if isinstance(one, ast.Global | ast.Nonlocal))
+            yield from _loads(node, (0, 0), own.difference(*declared))
+        else:
+            yield from _read_by_functions(node)
+
+
+def _read_by_outer_loops(scope: ast.AST, at: Position) -> Iterator[Access]:
+    """Yield what the loops around the innermost loop at this position read before they reach it again."""
+    loops = [
+        one for one in ast.walk(scope) if isinstance(one, ast.For | ast.While) and (one.lineno, 0) < at <= _end(one)
+    ]
+    for loop in loops[:-1]:
+        test = [loop.test] if isinstance(loop, ast.While) else []
+        yield from _reads([*test, *(one for one in loop.body if _end(one) < at)], (0, 0), set())
+
+
+def _reads_by_name(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(ast.Name("locals" | "globals" | "vars"), []) | ast.Call(ast.Name("eval" | "exec")):
+            return True
+    return False
 
 
 def scope_of(code: CodeType) -> ast.Module | ast.FunctionDef | None:

@@ -23,15 +23,23 @@ from torch import Tensor
 from torch.utils.data import IterableDataset
 
 import orch_adapters
-from orch_adapters import is_own_module, say
+from orch_adapters import Patch, adapter_session, is_own_module, say
 from orch_core import Run
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate
 from orch_integration_transformers.accelerate_loop_steps import LOADS, CustomLoops
-from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
+from orch_integration_transformers.per_worker_batches import CountsRanks
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
 FRAMEWORKS = {"transformers", "trl"}  # their trainers have an Accelerator, too
+PATCH = Patch(
+    "accelerate.Accelerator.{__init__,__class__}",
+    "accelerate.data_loader.{DataLoaderShard,DataLoaderDispatcher}.{__iter__,__len__}",
+    "accelerate.scheduler.AcceleratedScheduler.__class__",
+    "accelerate.tracking.TensorBoardTracker.store_init_configuration",
+    reason="Runs a script's own Accelerate loop on orch, and writes its saves and logs once.",
+    off="--no-integrations",
+)
 
 _plain_init = Accelerator.__init__
 _active: "OnOrch | None" = None  # the script's Accelerator that has prepared an optimizer
@@ -47,24 +55,29 @@ def adopt() -> None:
             return
         unsupported_accelerate.check_accelerator(options, os.environ)
         run = orch_adapters.start()
+        if adapter_session(run).is_in_setup:
+            orch_adapters.count_as_script(sys._getframe(1))
         _plain_init(self, *args, **options)
         unsupported_accelerate.check_device(self.device, run.device)
         unsupported_accelerate.check_settings(self)
         orch_adapters.settle(self.project_configuration, "project_dir", "logging_dir")
         orch_adapters.claim_folder(self.project_dir)
-        mix_in(self, OnOrch)
+        PATCH.mix_in(self, OnOrch)
         self._attach(run)
 
-    Accelerator.__init__ = make
+    PATCH.set(Accelerator, "__init__", make)
     orch_adapters.watch(Accelerator, "is_main_process", "is_local_main_process", "save")
-    orch_adapters.watch(OnOrch, "process_index")
+    orch_adapters.watch(OnOrch, "is_main_process", "process_index")
     orch_adapters.show_world_size(Accelerator, "num_processes")
-    store = TensorBoardTracker.store_init_configuration  # it makes a new folder each time
-    TensorBoardTracker.store_init_configuration = lambda self, values: orch_adapters.once_in_setup(
-        "hyperparameters", lambda: store(self, values)
-    )
+    PATCH.wrap(TensorBoardTracker, "store_init_configuration", _store_once)
     for kind in (DataLoaderShard, DataLoaderDispatcher):
-        kind.__iter__, kind.__len__ = _reading(kind.__iter__), _counting(kind.__len__)
+        PATCH.set(kind, "__iter__", _reading(kind.__iter__))
+        PATCH.set(kind, "__len__", _counting(kind.__len__))
+
+
+def _store_once(store: Callable[..., None], tracker: Any, values: Any) -> None:
+    """Store the hyperparameters once for the job, because each call makes a new folder."""
+    orch_adapters.once_in_setup("hyperparameters", lambda: store(tracker, values))
 
 
 def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
@@ -75,10 +88,11 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
 
     def batches(loader: Any, own: list[object]) -> Iterator[Any]:
         frame = sys._getframe(1)
-        if _active is not None and _active.loops.is_training(reader := reader_of(frame)):
-            unsupported_accelerate.check_readers(own.pop())
+        if _active is not None:
+            _active.loops.epochs.end_if_left()
+        if _active is not None and _active.loops.is_training(loader, reader := reader_of(frame)):
             vars(loader).pop("is_evaluated", None)
-            source = _active.loops.batches(loader, frame, reader)
+            source: Iterator[Any] = _active.loops.batches(loader, own.pop(), frame, reader)
         else:
             own.clear()
             _note_evaluation(loader, frame)
@@ -86,6 +100,8 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
         del frame
         for batch in source:  # noqa: UP028 - orch follows a batch through `for` loops
             yield batch
+        if _active is not None and source in _active.loops.abandoned:
+            raise NeedsTorchrun(unsupported_accelerate.OLD_ITERATOR)
 
     @functools.wraps(plain)
     def read(self: Any) -> Iterator[Any]:
@@ -115,7 +131,7 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
 
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
     if _active is not None and not process_identity.is_alone() and not is_for_main(frame):
-        _active.loops.other_loops.count()  # all workers count the same
+        _active.loops.epochs.count_other_loop()  # all workers count the same
     if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
         _active.warn(
             "len() of a loader was read before an evaluation over it: with --per-worker-batches it gave the batches of "
@@ -163,7 +179,8 @@ class OnOrch(CountsRanks, Accelerator):
         made = super().prepare(*args, **options)
         if self._optimizers and self.loops.training is None:
             _active = self
-            self.loops.watch.begin(sys._getframe(1))
+            orch_adapters.count_as_script(sys._getframe(1))
+            self.loops.epochs.watch(sys._getframe(1))
         return made
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **options: Any) -> Any:
@@ -182,7 +199,7 @@ class OnOrch(CountsRanks, Accelerator):
     def prepare_scheduler(self, scheduler: Any) -> Any:
         made = super().prepare_scheduler(scheduler)
         if self.ranks:
-            mix_in(made, StepsForRanks)
+            PATCH.mix_in(made, StepsForRanks)
             made.ranks = self.ranks
         return made
 
@@ -218,7 +235,7 @@ class OnOrch(CountsRanks, Accelerator):
     def backward(self, loss: Tensor, **options: Any) -> None:
         loop = self.loops.loop
         if loop is None:
-            raise ConfigurationError(unsupported_accelerate.BACKWARD)
+            raise NeedsTorchrun(unsupported_accelerate.BACKWARD)
         super().backward(loss, **options)
         self.loops.counted = None
 
@@ -252,12 +269,24 @@ class OnOrch(CountsRanks, Accelerator):
         return super().reduce(tensor, reduction, scale)
 
     def wait_for_everyone(self) -> None:
+        self.loops.epochs.end_if_left()
         if not (self.loops.counted is not None or self._is_writing or process_identity.is_alone()):
             orch_adapters.wait_for_main()
             self.run.once(lambda: None)
 
+    @property
+    def is_main_process(self) -> bool:
+        if not torch.compiler.is_compiling():
+            self.loops.epochs.end_if_left()
+        return bool(super().is_main_process)
+
+    def unwrap_model(self, *args: Any, **options: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            self.loops.epochs.end_if_left()
+        return super().unwrap_model(*args, **options)
+
     def end_training(self) -> None:
-        self.loops.end()
+        self.loops.epochs.end()
         super().end_training()
 
     # ---------------------------------------------------------------- what is written once
@@ -294,6 +323,7 @@ class OnOrch(CountsRanks, Accelerator):
 
     def _once(self, act: Callable[[], Any], frame: FrameType) -> None:
         """Have one worker write while the others wait, unless the script at `frame` saves on the main process only."""
+        self.loops.epochs.end_if_left()
 
         def write() -> None:
             self._is_writing = True

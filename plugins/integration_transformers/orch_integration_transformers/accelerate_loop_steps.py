@@ -1,32 +1,34 @@
-"""The job's epochs and steps inside a script's own loops for Accelerate.
+"""The job's steps inside a script's own loops for Accelerate. :mod:`.script_epochs` has the loops around them."""
 
-With ``for epoch in range(n)`` around the loop over the data, that loop is the job's loop over epochs. Otherwise, as in
-``while step < n``, each pass over the training data is an epoch, and a joining worker finds its position by the
-script's variables.
-"""
-
-import ast
-import dis
 import sys
-from collections.abc import Generator, Iterable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Generator, Hashable, Mapping
 from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import IterableDataset, SequentialSampler
 
-from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, decide, say
+from orch_adapters import (
+    CustomLoop,
+    EarlierVariables,
+    Generators,
+    MicroBatchLoader,
+    Training,
+    decide,
+    fingerprints,
+    say,
+    scopes_of,
+)
 from orch_core import Run
-from orch_core.contracts.errors import LoopError
 from orch_integration_transformers import training_loop_detection, unsupported_accelerate
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
-from orch_integration_transformers.resumable_range import OtherLoops, Sized, Watch, tracked
-from orch_integration_transformers.training_loop_detection import Reader
+from orch_integration_transformers.repeating_generator import RepeatingGenerator
+from orch_integration_transformers.script_epochs import ScriptEpochs, Start
+from orch_integration_transformers.training_loop_detection import Reader, place_of
+from orch_integration_transformers.unrestored_state import UnrestoredState, misplaced, reads_through
 
 LOADS = "load_state()"  # the job's decision whether it has begun with that call
-ENDLESS = 2**31 - 1  # epochs
-# The instructions of `break` and `return` that drop an iterator. They cannot raise.
-LEAVES_LOOP = ("POP_TOP", "POP_ITER")
 
 
 class CustomLoops:
@@ -39,50 +41,29 @@ class CustomLoops:
 
     def __init__(self, accelerator: Any, run: Run) -> None:
         self._accelerator, self._run = accelerator, run
-        self.watch = Watch(self._take)
+        self.epochs = ScriptEpochs(run, self._begin, self._close_pass)
         self.training: Training | None = None
         self.loop: CustomLoop | None = None  # over the training data, while it runs
         self.was_loaded = False  # the script has called load_state()
         self.counted: int | None = None  # Accelerate's step when the present batch began, until its backward pass
-        self._in_epochs = False  # of the script's own `for` loop
-        self._implicit: Generator[int] | None = None  # the job's epochs, if the script has no such loop
-        self._empty_loops = 0
-        self._positions: dict[str, int] = {}  # of the other loops over a range
-        self._tracked: set[ast.For] = set()
         self._loaders: dict[int, tuple[Any, MicroBatchLoader]] = {}  # by the id of the script's
         self._order: dict[str, Any] = {}
         self._first_loaders: list[Any] = []
-        self.other_loops = OtherLoops()
+        self._pass: Callable[[], Generator[Any] | None] = lambda: None  # a weak reference, so that `break` closes it
+        self._read: tuple[Any, Any, int] = None, None, 0  # the newest pass's loader, loop and epoch
+        self.abandoned: weakref.WeakSet[Any] = weakref.WeakSet()  # the passes that orch has closed
+        self._places: set[Hashable] = set()  # at which passes have begun
+        self._repeater = RepeatingGenerator()
+        self._has_arrived = False  # a state, since the last batch
+        self._is_asking = False  # the script has found a pass exhausted, and has had no batch since
 
-    # ---------------------------------------------------------------- epochs
+    # ---------------------------------------------------------------- the start of training
 
-    def _take(self, frame: FrameType, loop: ast.For, found: range) -> Iterable[int]:
-        if self._implicit is None and not self._tracked and training_loop_detection.is_over_epochs(loop):
-            self.watch.end()
-            first = found.start if found.step == 1 and found.start >= 0 else 0
-            self._begin(frame, loop, first)
-            return Sized(self._epochs(frame, found, first), len(found))
-        self._tracked.add(loop)
-        return Sized(tracked(found, self._positions, f"{frame.f_code.co_name} {ast.unparse(loop.target)}"), len(found))
-
-    def _epochs(self, frame: FrameType, found: range, first: int) -> Iterator[int]:
-        assert self.training is not None
-        epochs, self._in_epochs, is_over = self.training.epochs(first + len(found), start=first), True, False
-        try:
-            for epoch in epochs:
-                yield found[epoch - first]
-        except GeneratorExit:
-            if not self.training.is_in_pass:
-                self.training.state.hold()  # a worker that joins now runs the code after the loop itself
-            epochs.close()
-            is_over = dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP
-        finally:
-            self._in_epochs = False
-        if is_over:
-            self._run.log()  # waits for the other workers and for the last checkpoint, before the script can fail
-
-    def _begin(self, frame: FrameType, loop: ast.For | ast.While, first: int) -> None:
-        accelerator, run = self._accelerator, self._run
+    def _begin(self, start: Start, first: int) -> Training:
+        accelerator, run, frame = self._accelerator, self._run, start.at.frame
+        names = training_loop_detection.names_in(start.at.loop)
+        if start.values is not None:  # a later worker begins at the loop's entrance, and lacks newer objects there
+            names = names - {path[-1] for path in fingerprints(frame).keys() - start.values.keys() if len(path) == 2}
         self.was_loaded = decide(LOADS, self.was_loaded)
         self.training = training = Training(run, frame)
         training.main_statements.framework_objects = lambda: [
@@ -92,90 +73,146 @@ class CustomLoops:
         ]
         run.prepare(*accelerator._models, *(one.optimizer for one in accelerator._optimizers))
         run.prepare(*(one.scheduler for one in accelerator._schedulers), *accelerator._custom_objects)
-        run.prepare(*training.with_state_dict(training_loop_detection.names_in(loop), but=_is_accelerates))
+        run.prepare(*training.with_state_dict(names, but=_is_accelerates))
         run.prepare(*filter(None, [accelerator.scaler]), EarlierVariables(training.objects))
         run.keep(accelerator=self)
+        training.objects.lists_unprepared = training.state.skips_iterators = True
         training.begin()
+        if start.values is not None:
+            training.state.backdate(start.values, fingerprints(frame))
+        self._unrestored = UnrestoredState(training)
         training.reports.deliver = accelerator.send_to_trackers
         self._first_loaders = [*accelerator._dataloaders]
         # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
-        generators = Generators.seeded(run.seed) if self.was_loaded else Generators.now()
+        generators = Generators.seeded(run.seed) if self.was_loaded else start.generators
         first = 0 if self.was_loaded else min(first, decide("the first epoch", first))
-        self._order = {"generators": generators, "first": first, "other_loops": self.other_loops.before}
-        self.other_loops.begin(first)
+        others = self.epochs.other_loops
+        self._order = {"generators": generators, "first": first, "other_loops": others.before}
+        others.begin(first, others.counted - start.other_loops)
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
-
-    def _begin_implicit_epoch(self, frame: FrameType, reader: Reader) -> bool:
-        """Start the job's next epoch for a script that has no `for` loop over epochs. Return False if none is left."""
-        assert reader.loop is not None
-        if self._implicit is None:
-            unsupported_accelerate.check_outer_loops([loop for loop in reader.around if loop not in self._tracked])
-            self._begin(frame, reader.loop, 0)
-            assert self.training is not None
-            self._implicit = self.training.epochs(ENDLESS)
-            self.training.session.at_script_end.append(self.end)
-        if next(self._implicit, None) is not None:
-            return True
-        self._empty_loops += 1
-        if self._empty_loops > 1 or not reader.is_for:  # the script would ask for batches for ever
-            self._leave_script()
-        return False
-
-    def _leave_script(self) -> None:
-        assert self.training is not None
-        if self.training.is_stopped or not self._run.is_main:
-            say(self._run, "the job was stopped, and the script's loop has no other way to end, so the script exits")
-            sys.exit(0)
-        raise LoopError(
-            "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
-            "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
-        )
-
-    def end(self) -> None:
-        """Close the job's epoch loop if orch opened it implicitly, for a script without a `for` loop over epochs."""
-        if self._implicit is not None:
-            self._implicit.close()
+        return training
 
     # ---------------------------------------------------------------- batches
 
-    def is_training(self, reader: Reader) -> bool:
+    def is_training(self, loader: Any, reader: Reader) -> bool:
         """Return whether the script reads a loader to train on it. Otherwise every worker gets all batches."""
         accelerator = self._accelerator
-        if self.loop is not None or not accelerator._optimizers or not reader.trains:
+        begins_anew = self.counted is None and loader is self._read[0] and reader.loop is self._read[1]
+        if (self.loop is not None and not begins_anew) or self.epochs.has_ended:
+            return False
+        if not accelerator._optimizers or not reader.trains:
             return False
         trained = {id(one) for own in accelerator._optimizers for group in own.param_groups for one in group["params"]}
         models = [model for model in accelerator._models if any(id(one) in trained for one in model.parameters())]
         return reader.always_trains or (torch.is_grad_enabled() and any(model.training for model in models))
 
-    def batches(self, loader: Any, frame: FrameType, reader: Reader) -> Iterator[Any]:
-        """Yield the batches of one loop over the training data."""
-        if not self._in_epochs and not self._begin_implicit_epoch(frame, reader):
+    def batches(self, loader: Any, iterator: object, frame: FrameType, reader: Reader) -> Generator[Any]:
+        """Return the batches of one pass over the training data, for the `iterator` that the script reads."""
+        if is_new := (place := place_of(frame)) not in self._places:
+            unsupported_accelerate.check_readers(iterator)
+            self._places.add(place)
+        self._close_pass()
+        batches = self._batches(loader, reader, is_new=is_new)
+        self._pass = weakref.ref(batches)
+        return batches
+
+    def _close_pass(self) -> None:
+        if self.loop is not None and (batches := self._pass()) is not None:
+            self.abandoned.add(batches)
+            batches.close()
+
+    def _batches(self, loader: Any, reader: Reader, *, is_new: bool) -> Generator[Any]:
+        self._repeater.begin_pass(sys._getframe(2))
+        if self.training is not None:  # the job may stop before the next epoch
+            self.training.state.release()
+            self._note_request(sys._getframe(2), reader)
+        if not self.epochs.begin_pass(sys._getframe(2), reader):
             return
         assert self.training is not None
-        self.other_loops.begin_epoch(self._run.epoch)
-        accelerator, ours = self._accelerator, self._loader_for(loader)
-        known = [id(one) for one in self._first_loaders]
-        name = str(known.index(id(loader))) if id(loader) in known else "later"
-        factor = accelerator.gradient_accumulation_steps
-        loop = self.loop = CustomLoop(
-            self.training, ours, name, joins_within=reader.reads_one_iterator, loss_factor=factor
-        )
+        accelerator, training = self._accelerator, self.training
+        self._note_request(sys._getframe(2), reader)
+        if is_new:
+            self._unrestored.survey(reader)
+        loop = self.loop = self._new_loop(loader, reader)
         loader.begin()
         if isinstance(loader.dataset, IterableDataset):
             loader.set_epoch(self._run.epoch)
         try:
             for batch in loop:
+                if self._has_arrived:
+                    self._continue(sys._getframe(2), reader)
                 loader.end_of_dataloader, loader.remainder = loop.is_last, -1
                 if loop.is_repeated and self.counted is not None:
                     accelerator.step = self.counted  # the script has skipped its part, but others have not
-                self.counted = accelerator.step
+                self.counted, self._is_asking = accelerator.step, False
                 yield batch
+                self._repeater.in_pass = loop.number + 1
+                self._note_request(sys._getframe(2), reader)
         finally:
             self.loop = self.counted = None
+            del loop  # this closes it
             loader.end()
-            if self._implicit is not None and not self.training.is_in_pass:
-                self.training.state.hold()  # if this was the last epoch, a worker that joins runs the code after it
+            if not self.epochs.are_counted and not training.is_in_pass:
+                training.state.hold()  # if this was the last epoch, a worker that joins runs the code after it
+        self._is_asking = True
+        self._repeater.end_pass(sys._getframe(2))
+        session = training.session
+        if session.step_loop.repeats_loop_end and session.spec.checkpoint and self.epochs.has_epoch_end(reader):
+            self.epochs.leave_script()
+
+    def _new_loop(self, loader: Any, reader: Reader) -> CustomLoop:
+        assert self.training is not None
+        assert reader.loop is not None
+        epoch, known = self._run.epoch, [id(one) for one in self._first_loaders]
+        sampler = getattr(loader.batch_sampler, "sampler", None)
+        is_ordered = isinstance(sampler, SequentialSampler) or isinstance(loader.dataset, IterableDataset)
+        if self._read == (loader, reader.loop, epoch) and not is_ordered:
+            self.training.session.warn(
+                f"the loop at line {reader.loop.lineno} reads its loader several times in an epoch, and gets the "
+                f"batches in one order each time, so the weights may differ: make each pass an epoch"
+            )
+        self._read = loader, reader.loop, epoch
+        self.epochs.other_loops.begin_epoch(epoch)
+        return CustomLoop(
+            self.training,
+            self._loader_for(loader),
+            str(known.index(id(loader))) if id(loader) in known else "later",
+            joins_within=self._counts_steps(reader) and not self._unrestored.has_new_iterators,
+            loss_factor=self._accelerator.gradient_accumulation_steps,
+            continues=self._counts_steps(reader) and self.training.state.has_begun_loop,
+        )
+
+    def _counts_steps(self, reader: Reader) -> bool:
+        """Return whether the script takes its batches one by one, in loops whose positions are part of the state."""
+        has_range = any(one.at.loop is reader.loop for one in self.epochs.positions.open)
+        return not self.epochs.are_counted and (has_range or not reader.is_for)
+
+    def _note_request(self, frame: FrameType, reader: Reader) -> None:
+        """Record where the script asks for a batch, because the job's state is taken at such moments."""
+        assert self.training is not None
+        if self.epochs.are_counted:
+            return
+        self.epochs.note_request(frame)
+        if not reader.is_for:
+            self.training.objects.scopes |= scopes_of(frame)  # a helper function has a new frame in each step
+            if not self._is_asking:
+                self._unrestored.note_request(self.epochs.outer_name, place_of(frame))
+
+    def _continue(self, frame: FrameType, reader: Reader) -> None:
+        """Complete a state that has arrived, when the script gets its first batch, and name what is missing."""
+        assert self.training is not None
+        assert self.loop is not None
+        self._has_arrived, warn, is_within_pass = False, self.training.session.warn, self.loop.number > 0
+        self._repeater.catch_up(frame)
+        self.epochs.other_loops.begin_epoch(self._run.epoch)  # the state may be from before this epoch
+        is_placed = self.epochs.positions.confirm()
+        if self._run.step:
+            self._unrestored.report(reader, warn, is_within_pass=is_within_pass)
+            is_zipped = reads_through(reader.loop, "zip") and not self._counts_steps(reader)
+            is_sliced = reads_through(reader.loop, "islice") and len(reader.running) > 1 and not self.epochs.are_counted
+            if not is_placed or (is_within_pass and is_zipped) or is_sliced:
+                warn(misplaced(reader))
 
     def _loader_for(self, loader: Any) -> MicroBatchLoader:
         assert self.training is not None
@@ -200,14 +237,28 @@ class CustomLoops:
     def state_dict(self) -> dict[str, Any]:
         one = self._accelerator
         counts = {"step": one.step, "synced": one.sync_gradients, "saved": one.project_configuration.iteration}
-        return counts | {"positions": dict(self._positions), "other_loops": self.other_loops.state()}
+        epochs = self.epochs
+        return counts | {
+            "loop": epochs.outer_name,
+            "ranges": epochs.positions.state(has_ended=epochs.has_ended),
+            "repeated": self._repeater.state(),
+            "is_within_iteration": self._unrestored.is_within_iteration and not epochs.has_ended,
+            "other_loops": epochs.other_loops.state(),
+        }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         one = self._accelerator
         one.step, one.sync_gradients = saved["step"], saved["synced"]
         one.project_configuration.iteration = saved["saved"]
-        self._positions.update(saved.get("positions", {}))
-        self.other_loops.load(saved.get("other_loops"), usual=len(self._first_loaders) - 1)
+        self._has_arrived = True
+        if "ranges" in saved:
+            self.epochs.outer_name = saved["loop"]
+            self.epochs.positions.load(saved["ranges"])
+            self._repeater.load(saved["repeated"])
+            self._unrestored.is_within_iteration = saved["is_within_iteration"]
+        else:
+            self.epochs.positions.load_counts(saved.get("positions", {}))
+        self.epochs.other_loops.load(saved.get("other_loops"), usual=len(self._first_loaders) - 1)
 
 
 def _is_accelerates(value: object) -> bool:

@@ -2,20 +2,28 @@
 
 Python cannot move a `range` that is being read. So the script's modules get a `range` of their own, which returns
 something else for the loops around a backward pass: the job's epochs, or an iterator whose position is part of the
-job's state. Every other call returns what it always does.
+job's state. Every other call returns what it always does. The range of a progress bar is replaced in the same way.
 """
 
-import ast
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
 from itertools import pairwise
 from types import FrameType
 from typing import Any
 
-from orch_adapters import script_frames
+from orch_adapters import Patch, is_own_module, script_frames
 from orch_integration_transformers import training_loop_detection
+from orch_integration_transformers.training_loop_detection import Running
 
 NAME = "range"
+PATCH = Patch(
+    "__main__.range",
+    "tqdm.tqdm.__iter__",
+    reason="Lets a new worker enter an Accelerate loop in the middle. Applies to the modules that lead to prepare().",
+    off="--no-integrations",
+)
 
 
 class Watch:
@@ -24,27 +32,35 @@ class Watch:
     Such a loop iterates over what `take` returns instead of over the range.
     """
 
-    def __init__(self, take: Callable[[FrameType, ast.For, range], Iterable[int]]) -> None:
-        self._take = take
-        self._modules: list[dict[str, Any]] = []
+    def __init__(self, take: Callable[[Running, range], Iterable[int]]) -> None:
+        self._take, self._patches = take, ExitStack()
 
     def begin(self, frame: FrameType | None) -> None:
         """Install the `range` override in the script's modules that are on the call stack of `frame`."""
         for caller in script_frames(frame):
-            if NAME not in caller.f_globals:
-                caller.f_globals[NAME] = _Range(NAME, (), {"watch": self})
-                self._modules.append(caller.f_globals)
+            if NAME not in vars(module := sys.modules[caller.f_globals["__name__"]]):
+                self._patches.enter_context(PATCH.temporarily(module, NAME, _Range(NAME, (), {"watch": self})))
+        if (bars := sys.modules.get("tqdm.std")) is not None:
+            self._patches.enter_context(PATCH.temporarily(bars.tqdm, "__iter__", self._for_bars(bars.tqdm.__iter__)))
 
     def end(self) -> None:
-        for module in self._modules:
-            module.pop(NAME, None)
-        self._modules.clear()
+        self._patches.close()
 
     def called(self, frame: FrameType, found: range) -> Iterable[int]:
-        loop = training_loop_detection.loop_over_call(frame)
+        loop = training_loop_detection.loop_beginning_at(frame)
         if loop is None or not training_loop_detection.reaches_backward(loop):
             return found
-        return self._take(frame, loop, found)
+        return self._take(Running(frame, loop), found)
+
+    def _for_bars(self, plain: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def iterate(bar: Any) -> Any:
+            frame = sys._getframe(1)
+            found = bar.iterable.numbers if isinstance(bar.iterable, Sized) and bar.iterable.is_used else bar.iterable
+            if type(found) is range and is_own_module(frame.f_globals.get("__name__", "")):
+                bar.iterable = self.called(frame, found)
+            return plain(bar)
+
+        return iterate
 
 
 class _Range(type):
@@ -59,26 +75,94 @@ class _Range(type):
         return isinstance(value, range)
 
 
-class Sized:
-    """An iterator with the length of the `range` that it stands for, which progress bars ask for."""
+class Sized(Sequence[int]):
+    """A stand-in for the range `numbers`, over which a loop gets `items()`.
 
-    def __init__(self, items: Iterator[int], length: int) -> None:
-        self._items, self._length = items, length
+    `give_up` is called if the script reads it in another way, as `reversed` does.
+    """
+
+    def __init__(self, items: Callable[[], Iterator[int]], numbers: range, give_up: Callable[[], None]) -> None:
+        self._items, self.numbers, self._give_up = items, numbers, give_up
+        self.is_used = False
 
     def __len__(self) -> int:
-        return self._length
+        return len(self.numbers)
+
+    def __getitem__(self, index: Any) -> Any:
+        self._give_up()
+        return self.numbers[index]
 
     def __iter__(self) -> Iterator[int]:
-        items, self._items = self._items, iter(())  # the loop holds the only reference, so `break` closes a generator
-        return items
+        was_used, self.is_used = self.is_used, True  # at the first item: `tqdm.auto` makes an iterator in advance
+        yield from self.numbers if was_used else self._items()
 
 
-def tracked(found: range, positions: dict[str, int], name: str) -> Iterator[int]:
-    """Yield the numbers of `found`. The next position is `positions[name]`, which a state that arrives may change."""
-    positions[name] = 0
-    while (position := positions[name]) < len(found):
-        positions[name] += 1
-        yield found[position]
+@dataclass(eq=False, slots=True)
+class Position:
+    """A running loop over a range, and the numbers that it has yet to get."""
+
+    at: Running
+    numbers: range
+    rest: range
+
+
+class Positions:
+    """The positions of the script's loops over ranges.
+
+    Attributes:
+        open: The running loops, outermost first.
+    """
+
+    def __init__(self) -> None:
+        self.open: list[Position] = []
+        self._requested: list[Position] = []  # the loops around the newest request for a batch
+        self._outermost: dict[str, int] = {}  # the next number of each outermost loop that has trained
+        self._arrived: dict[str, tuple[int, int]] | None = None  # next numbers and stops, until the next batch
+
+    def enter(self, at: Running, numbers: range) -> Position:
+        """Begin a loop: in the iteration in which a state that has arrived was taken, or else at its start."""
+        start, stop = numbers.start, numbers.stop
+        if self._arrived is not None and at.name in self._arrived:
+            start, stop = self._arrived[at.name][0] - numbers.step, self._arrived[at.name][1] if self.open else stop
+        elif self._arrived is not None:
+            start = self._outermost.get(at.name, start)
+        self.open.append(position := Position(at, numbers, range(start, stop, numbers.step)))
+        return position
+
+    def leave(self, position: Position) -> None:
+        self.open = [one for one in self.open if one is not position]
+
+    def note_request(self) -> None:
+        self._note_outermost()
+        self._requested = [*self.open]
+
+    def has_trained(self, name: str) -> bool:
+        return name in self._outermost
+
+    def confirm(self) -> bool:
+        """Return whether the script, which has got a batch, is in the loops of the state that has arrived, if any."""
+        arrived, self._arrived = self._arrived, None
+        return not arrived or arrived.keys() == {one.at.name for one in self.open}
+
+    def _note_outermost(self) -> None:
+        self._outermost |= {one.at.name: one.rest.start for one in self._requested[:1]}
+
+    def state(self, *, has_ended: bool) -> dict[str, Any]:
+        self._note_outermost()
+        running = {one.at.name: (one.rest.start, one.rest.stop) for one in self._requested if not has_ended}
+        return {"running": running, "outermost": dict(self._outermost)}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        self._arrived, self._outermost = dict(state["running"]), dict(state["outermost"])
+        for depth, one in enumerate(self.open):
+            start, stop = self._arrived.get(one.at.name, (one.rest.start, one.rest.stop))
+            one.rest = range(start, stop if depth else one.rest.stop, one.rest.step)
+
+    def load_counts(self, counts: Mapping[str, int]) -> None:
+        """Restore the numbers of begun iterations, which releases up to 0.1.2 have stored."""
+        for one in self.open:
+            if (count := counts.get(one.at.name.rpartition(" ")[0])) is not None:
+                one.rest = one.numbers[count:]
 
 
 class OtherLoops:
@@ -87,20 +171,20 @@ class OtherLoops:
     def __init__(self) -> None:
         self.begin(0)
 
-    def begin(self, first: int) -> None:
-        """Start counting, with `first` as the script's first epoch."""
+    def begin(self, first: int, counted: int = 0) -> None:
+        """Start counting, with `first` as the script's first epoch, in which `counted` loops have begun."""
         self._first = first
-        self._counted = 0
+        self.counted = counted
         self._epoch = first - 1  # the last one that has begun
         self._rates: dict[int, int] = {}  # from which epoch on how many loops come before each; only changes are noted
 
     def count(self) -> None:
-        self._counted += 1
+        self.counted += 1
 
     def begin_epoch(self, epoch: int) -> None:
         if epoch > self._epoch:
-            if self._counted - self.before(epoch - 1) != self.before(epoch) - self.before(epoch - 1):
-                self._rates[epoch] = self._counted - self.before(epoch - 1)
+            if self.counted - self.before(epoch - 1) != self.before(epoch) - self.before(epoch - 1):
+                self._rates[epoch] = self.counted - self.before(epoch - 1)
             self._epoch = epoch
 
     def before(self, epoch: int) -> int:
@@ -109,11 +193,11 @@ class OtherLoops:
         return sum(self._rates[start] * (stop - start) for start, stop in pairwise([*starts, epoch + 1]))
 
     def state(self) -> tuple[int, int, dict[int, int]]:
-        return self._counted, self._epoch, dict(self._rates)
+        return self.counted, self._epoch, dict(self._rates)
 
     def load(self, state: Any, usual: int) -> None:
         """Restore the counts that `state()` returned.
 
         Older checkpoints (commit 566e0ff) have none. Then `usual` loops are assumed in each epoch.
         """
-        self._counted, self._epoch, self._rates = state or (0, sys.maxsize, {self._first + 1: usual})
+        self.counted, self._epoch, self._rates = state or (0, sys.maxsize, {self._first + 1: usual})

@@ -1,7 +1,12 @@
 """What the source of a script with its own loop for Accelerate shows: which loops can reach a backward pass.
 
-A mistake here cannot give a wrong result silently. A backward pass outside a recognized training loop is refused, and
-a loop that is wrongly taken for training gets whole batches, because no trial ever succeeds in it.
+These are guesses, because calls are followed by name. Each is checked while the job runs:
+
+* A backward pass outside a recognized training loop is refused. A loop that is wrongly taken for training gets whole
+  batches, because no trial ever succeeds in it.
+* The first request for a batch corrects a loop that was wrongly taken for the loop over epochs. An iterator that is
+  read in two of the job's epochs is refused.
+* If code runs only on the main worker and was taken for code of all, the workers' cursors differ, and the job fails.
 """
 
 import ast
@@ -12,13 +17,31 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from inspect import CO_GENERATOR
 from itertools import islice
-from types import FrameType
+from types import CodeType, FrameType
 from typing import TypeGuard
 
 from orch_adapters import is_own_module, parsed, script_frames
 
 Loop = ast.For | ast.While
 MAIN_TEST = re.compile(r"main_process|process_index|is_main|rank\b", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """A loop, and the frame that runs it."""
+
+    frame: FrameType
+    loop: Loop
+
+    @property
+    def name(self) -> str:
+        """A name for the loop that is the same on all workers, and after most edits of the script."""
+        code = self.frame.f_code
+        return f"{code.co_name} {_label(code.co_filename, code.co_firstlineno, self.loop)}"
+
+    def encloses(self, frame: FrameType) -> bool:
+        """Return whether `frame` runs inside this loop."""
+        return _is_in(self.frame, self.loop) and self.frame in script_frames(frame)
 
 
 @dataclass(frozen=True)
@@ -28,6 +51,7 @@ class Reader:
     loop: Loop | None  # the `for` loop over the batches, or the loop around a call of next()
     is_for: bool
     around: list[ast.For]  # the `for` loops whose bodies it is in
+    running: list[Running]  # all loops that it is in, except those of iterators; outermost first
 
     @property
     def trains(self) -> bool:
@@ -37,42 +61,68 @@ class Reader:
     @property
     def always_trains(self) -> bool:
         """Whether the loop has a backward pass that no condition guards."""
-        return self.is_for and self.loop is not None and any(map(_is_backward, _unconditional(self.loop.body)))
-
-    @property
-    def reads_one_iterator(self) -> bool:
-        """Whether the loop gets its batches by calling `next()`, and all of its `next()` calls are written alike."""
-        calls = (node for node in _reachable(self.loop) if isinstance(node, ast.Call)) if self.loop else ()
-        return not self.is_for and len({ast.unparse(call) for call in calls if _name(call.func) == "next"}) == 1
+        return self.is_for and self.loop is not None and _always_trains(self.loop)
 
 
 def reader_of(frame: FrameType | None) -> Reader:
     """Find the script's loop that is asking a loader for a batch, by walking the call stack from `frame`."""
     loop: Loop | None = None
-    is_for, around = False, []
+    is_for, around, running = False, [], list[Running]()
     for caller in script_frames(frame):
-        loops = [node for node in _loops(caller.f_code.co_filename) if _is_in(caller, node)]
+        code = caller.f_code
+        loops = [node for node in loops_of(code.co_filename) if _is_in(caller, node)]
         bodies = [node for node in loops if caller.f_lineno >= node.body[0].lineno]
         around += [node for node in bodies if isinstance(node, ast.For)]
-        if loop is not None or caller.f_code.co_flags & CO_GENERATOR or caller.f_code.co_name == "__next__":
+        if loop is None and _is_iterator(code):
             continue
-        if "next(iter(" in ast.unparse(call_at(caller) or ast.Pass()):  # the script only looks at a batch
+        running[:0] = [Running(caller, node) for node in loops]
+        if loop is not None:
+            continue
+        if _peeks(code.co_filename, code, caller.f_lasti):
             break
         header = [node for node in loops if isinstance(node, ast.For) and node not in bodies]
         loop, is_for = (header or bodies or [None])[-1], bool(header)
-    return Reader(loop, is_for, around)
+    return Reader(loop, is_for, around, running)
 
 
-def loop_over_call(frame: FrameType) -> ast.For | None:
-    """Return the `for` loop whose iterable expression contains the call that `frame` is making, or None."""
-    call = call_at(frame)
-    loops = (node for node in _loops(frame.f_code.co_filename) if isinstance(node, ast.For))
-    return next((loop for loop in loops if call is not None and call in ast.walk(loop.iter)), None)
+def place_of(frame: FrameType) -> tuple[tuple[str, int], ...]:
+    """Return the files and lines of the script that lead to `frame`, without those of iterators."""
+    return tuple((one.f_code.co_filename, one.f_lineno) for one in script_frames(frame) if not _is_iterator(one.f_code))
 
 
-def call_at(frame: FrameType) -> ast.Call | None:
-    position = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
-    return _calls(frame.f_code.co_filename).get(position)
+def loop_beginning_at(frame: FrameType) -> ast.For | None:
+    """Return the `for` loop whose iterator `frame` is creating, or None."""
+    return _loop_beginning_at(frame.f_code.co_filename, frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _loop_beginning_at(path: str, code: CodeType, instruction: int) -> ast.For | None:
+    position = _position(code, instruction)
+    for loop in loops_of(path):
+        if isinstance(loop, ast.For) and position in map(_span, (loop, *_wrapped(loop.iter))):
+            return loop
+    return None
+
+
+def _wrapped(node: ast.expr) -> Iterator[ast.expr]:
+    """Yield an iterable, and the expressions whose items it may hand on."""
+    yield node
+    parts: list[ast.expr] = []
+    match node:
+        case ast.Call(_, arguments, keywords):
+            parts = [*arguments, *(one.value for one in keywords if one.arg == "iterable")]
+        case ast.NamedExpr(_, value):
+            parts = [value]
+        case ast.IfExp(_, body, otherwise):
+            parts = [body, otherwise]
+    for part in parts:
+        yield from _wrapped(part)
+
+
+@functools.cache
+def _peeks(path: str, code: CodeType, instruction: int) -> bool:
+    """Return whether an instruction only looks at a loader's first batch."""
+    return "next(iter(" in ast.unparse(_calls(path).get(_position(code, instruction)) or ast.Pass())
 
 
 @functools.cache
@@ -81,12 +131,43 @@ def reaches_backward(loop: Loop) -> bool:
     return any(map(_is_backward, _reachable(loop)))
 
 
-def is_over_epochs(loop: ast.For) -> bool:
+@functools.cache
+def is_over_epochs(loop: Loop) -> bool:
     """Return whether `loop` is an epoch loop: it contains a loop over data that reaches a backward pass."""
     inner = (node for node in _reachable(loop) if isinstance(node, ast.For))
     return any(reaches_backward(node) and not _is_over_range(node) for node in inner)
 
 
+def while_loops_with_next(path: str) -> list[Loop]:
+    return [one for one in loops_of(path) if isinstance(one, ast.While) and {"next", "backward"} <= names_in(one)]
+
+
+def trains_after(running: Running) -> bool:
+    """Return whether another loop that may train follows this one in its block."""
+    return _trains_after(running.frame.f_code.co_filename, running.loop)
+
+
+@functools.cache
+def _trains_after(path: str, loop: Loop) -> bool:
+    later = (node for statement in following(path, loop) for node in ast.walk(statement) if isinstance(node, Loop))
+    return any(_always_trains(one) or {"next", "backward"} <= names_in(one) for one in later)
+
+
+def following(path: str, loop: Loop) -> list[ast.stmt]:
+    """Return the statements after a loop in its block."""
+    blocks = (block for node in ast.walk(parsed(path) or loop) for _, block in ast.iter_fields(node))
+    return next((block[block.index(loop) + 1 :] for block in blocks if isinstance(block, list) and loop in block), [])
+
+
+def calls_after(inner: Loop | None, outer: Loop) -> bool:
+    """Return whether an iteration of `outer` may call anything after the loop `inner`."""
+    if inner is None or inner not in outer.body:
+        return True
+    rest = [*inner.orelse, *outer.body[outer.body.index(inner) + 1 :]]
+    return any(isinstance(node, ast.Call) for statement in rest for node in ast.walk(statement))
+
+
+@functools.cache
 def names_in(loop: Loop) -> set[str]:
     """Return the variables and attributes that the loop and the functions that it calls mention."""
     return {name for node in _reachable(loop) if (name := _name(node))}
@@ -141,7 +222,7 @@ def _functions(modules: int) -> dict[str, list[ast.stmt]]:
 
 
 @functools.cache
-def _loops(path: str) -> list[Loop]:
+def loops_of(path: str) -> list[Loop]:
     """Return the loops of a file, outer ones first."""
     return [node for node in ast.walk(parsed(path) or ast.Pass()) if isinstance(node, Loop)]
 
@@ -149,7 +230,32 @@ def _loops(path: str) -> list[Loop]:
 @functools.cache
 def _calls(path: str) -> dict[tuple[int | None, ...], ast.Call]:
     calls = (node for node in ast.walk(parsed(path) or ast.Pass()) if isinstance(node, ast.Call))
-    return {(call.lineno, call.end_lineno, call.col_offset, call.end_col_offset): call for call in calls}
+    return {_span(call): call for call in calls}
+
+
+def _span(node: ast.stmt | ast.expr) -> tuple[int | None, ...]:
+    return node.lineno, node.end_lineno, node.col_offset, node.end_col_offset
+
+
+def _position(code: CodeType, instruction: int) -> tuple[int | None, ...]:
+    return next(islice(code.co_positions(), instruction // 2, None))
+
+
+@functools.cache
+def _label(path: str, first_line: int, loop: Loop) -> str:
+    """Return a loop's variable, and the number of training loops with that variable since `first_line`."""
+    targets = {one: ast.unparse(one.target) if isinstance(one, ast.For) else "while" for one in loops_of(path)}
+    alike = (one for one in targets if targets[one] == targets[loop] and first_line <= one.lineno < loop.lineno)
+    return f"{targets[loop]} {sum(map(reaches_backward, alike)) if reaches_backward(loop) else '-'}"
+
+
+def _is_iterator(code: CodeType) -> bool:
+    return bool(code.co_flags & CO_GENERATOR) or code.co_name == "__next__"
+
+
+@functools.cache
+def _always_trains(loop: Loop) -> bool:
+    return any(map(_is_backward, _unconditional(loop.body)))
 
 
 def _is_in(frame: FrameType, loop: Loop) -> bool:

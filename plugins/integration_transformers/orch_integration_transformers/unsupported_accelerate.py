@@ -8,11 +8,15 @@ from typing import Any
 import torch
 
 from orch_adapters import ranks_of, readers, say, start
-from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_core.contracts.errors import NeedsTorchrun
 
 BACKWARD = (
     "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
     "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode"
+)
+OLD_ITERATOR = (
+    "the script reads an iterator of its training loader after the next epoch or another pass has begun, which orch "
+    "cannot follow: make a new iterator for each epoch, or take all batches from one iterator with next()"
 )
 ONE_HOST = "save_on_each_node has no effect: the script runs as on one node, so one host writes each checkpoint"
 SHARES_OUT = {
@@ -47,37 +51,37 @@ def check_settings(accelerator: Any) -> None:
 
 
 def check_device(wanted: torch.device, own: torch.device) -> None:
-    """Raise ConfigurationError if the Accelerator's device, `wanted`, is of another type than this worker's, `own`."""
+    """Raise NeedsTorchrun if the Accelerator's device, `wanted`, is of another type than this worker's, `own`."""
     if wanted.type != own.type:
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"the Accelerator is for {wanted.type}, and this worker uses {own.type}: leave out `cpu=True`, or hide the "
             f"accelerators from the job"
         )
 
 
 def check_outer_loops(loops: Sequence[ast.For]) -> None:
-    """Raise ConfigurationError if there are loops around the training steps that a new worker cannot enter midway."""
+    """Raise NeedsTorchrun if there are loops around the training steps that a new worker cannot enter midway."""
     for loop in loops:
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             f"a worker that joins later cannot find its place in the loop over {ast.unparse(loop.iter)} (line "
             f"{loop.lineno}): write it with `while`, or with range() in the module that calls accelerator.prepare()"
         )
 
 
 def check_data(loader: Any, *, per_worker_batches: bool) -> None:
-    """Raise ConfigurationError for a loader that skips batches in a way that orch cannot follow."""
+    """Raise NeedsTorchrun for a loader that skips batches in a way that orch cannot follow."""
     skips = getattr(loader, "skip_batches", 0) or (per_worker_batches and hasattr(loader.batch_sampler, "skip_batches"))
     if skips:
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             "skip_first_batches() cannot find the place in a stream, or with --per-worker-batches: continue the job "
             "with `orch run --resume`"
         )
 
 
 def check_readers(iterator: object) -> None:
-    """Raise ConfigurationError if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
+    """Raise NeedsTorchrun if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
     if any(isinstance(reader, cycle) for reader in readers(iterator)):
-        raise ConfigurationError(
+        raise NeedsTorchrun(
             "itertools.cycle() repeats the batches of the first epoch, which orch cannot share out: write a generator "
             "with `while True:` and, in it, `for batch in loader: yield batch`"
         )

@@ -16,6 +16,7 @@ from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
+from orch_runtime.worker.loops.step_loop import StepLoop
 from orch_runtime.worker.seeds import seed_all
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.state.prepared import Prepared
@@ -44,6 +45,7 @@ class AdapterSession:
         decisions: The values on which the set-ups of all workers agree.
         outputs: The watch over the files that the script writes.
         at_script_end: The functions to call if the script ends without an exception. An adapter may append to it.
+        step_loop: The operations for a script whose loop counts steps instead of epochs.
     """
 
     def __init__(self, session: Session) -> None:
@@ -54,6 +56,7 @@ class AdapterSession:
         self.outputs = session.outputs
         self._session, self._steps = session, session.steps
         self._position, self._batch_loop = session.loops.position, session.loops.batch_loop
+        self.step_loop = StepLoop(self._batch_loop, self.decisions)
 
     # ---------------------------------------------------------------- the set-up
 
@@ -124,7 +127,7 @@ class AdapterSession:
     @property
     def is_training(self) -> bool:
         """Whether the script is in the loop over epochs."""
-        return self._position.in_epochs
+        return self._position.in_epochs and not self.step_loop.has_left()
 
     @property
     def is_fast_forwarding(self) -> bool:

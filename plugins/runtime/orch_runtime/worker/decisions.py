@@ -20,6 +20,7 @@ T = TypeVar("T")
 
 FACT = "setup"  # the entry in a manifest
 OF_PROGRAM = "@"  # begins the names that hold for one version of the code and the arguments in one run
+OF_STATE = "#"  # begins the names that describe the training state, which every resumed job inherits
 WARNINGS_KEPT = 30  # for the summary; further ones are only printed
 WARNING_LENGTH = 1000
 DELIVERY_S = scaled(5.0)  # the longest wait for the leader to commit a warning
@@ -138,5 +139,6 @@ class Decisions:
         for name in before["decisions"]:
             if name.startswith(WARNING):  # it still applies to the state that this run has started from
                 self.record(name, True)
+        new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(OF_STATE)}
         continues = manifest.get("args") == self._facts["args"] and not goes_back
         return self._settle(FACT, before if continues else new | {"earlier_release": before["earlier_release"]})

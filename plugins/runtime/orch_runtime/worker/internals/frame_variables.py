@@ -164,17 +164,44 @@ def _shift_bar(frame: FrameType, by: int) -> None:
         setattr(known["self"], name, getattr(known["self"], name) + by)
 
 
-def shift_count(iterator: object, frame: FrameType, by: int) -> None:
+class _Slice(ctypes.Structure):
+    """The fields of an `itertools.islice`."""
+
+    _fields_ = tuple((name, ctypes.c_ssize_t) for name in ("source", "next", "stop", "step", "count"))
+
+
+def shift_readers(frame: FrameType, by: int) -> None:
+    """Count `by` more items in any `enumerate`, `islice` and tqdm bar that read the generator of `frame`."""
+    assert frame.f_back is not None
+    shift_count(generator(frame), frame.f_back, by, slices=True)
+
+
+def shift_count(iterator: object, frame: FrameType, by: int, *, slices: bool = False) -> None:
     """Add `by` to the counters of any `enumerate` and tqdm bar that are now reading from `iterator`.
 
     `frame` is the frame that called the iterator. An `enumerate` may also read through generators, such as tqdm's.
+    With `slices`, an `islice` that is not skipping items counts them too.
     """
     generators = [caller for caller in callers(frame) if caller.f_code.co_flags & CO_GENERATOR]
     around = [generator(one) for one in generators]
     for one in generators:
         _shift_bar(one, by)
-    for found in gc.get_referrers(iterator, *around):
-        if type(found) is enumerate:
-            count = ctypes.c_ssize_t.from_address(id(found) + _COUNT_AT)
-            if count.value == found.__reduce__()[1][1]:
-                count.value += by
+    sources = [iterator, *around]
+    while sources:
+        shifted = [one for one in gc.get_referrers(*sources) if _shift(one, sources, by, slices=slices)]
+        sources = shifted if slices else []
+
+
+def _shift(reader: object, sources: Iterable[object], by: int, *, slices: bool) -> bool:
+    """Add `by` to the count of `reader`. Return False if it has none."""
+    if type(reader) is enumerate:
+        count = ctypes.c_ssize_t.from_address(id(reader) + _COUNT_AT)
+        if count.value == reader.__reduce__()[1][1]:
+            count.value += by
+            return True
+    elif slices and type(reader) is itertools.islice:
+        fields = _Slice.from_address(id(reader) + _COUNT_AT)
+        if fields.source in map(id, sources) and (fields.step, fields.next) == (1, fields.count):
+            fields.next = fields.count = fields.count + by
+            return True
+    return False

@@ -55,17 +55,25 @@ class Body:
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, samples: object, frame: FrameType) -> "Body":
+    def of(cls, samples: object, frame: FrameType, *, remembers_refusal: bool = False) -> "Body":
         """Find the training loop that reads the iterator `samples`, which was called from `frame`.
 
-        Raises LoopError if the loop cannot be replayed.
+        Raises LoopError if the loop cannot be replayed. A caller that continues then sets `remembers_refusal`, because
+        the search is too slow for every epoch.
         """
         path = [frame]
         while path[-1].f_code.co_flags & inspect.CO_GENERATOR and path[-1].f_back is not None:
             path.append(path[-1].f_back)
         key = tuple((one.f_code, one.f_lasti) for one in path)
+        if (place := (key, path[-1].f_code.co_filename)) in _REFUSED:
+            raise LoopError(_REFUSED[place])
         if key not in _READ:
-            _READ[key] = _find(samples, path)
+            try:
+                _READ[key] = _find(samples, path)
+            except LoopError as error:
+                if remembers_refusal:
+                    _REFUSED[place] = str(error)
+                raise
         depth, reading, counted = _READ[key]
         return cls(path[depth], reading.loop, reading.scope, reading.within, counted)
 
@@ -246,6 +254,7 @@ class _Reading:
 
 
 _READ: dict[tuple[tuple[CodeType, int], ...], tuple[int, _Reading, bool]] = {}  # cached results of `_find`
+_REFUSED: dict[object, str] = {}  # and its errors
 
 
 def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bool]:

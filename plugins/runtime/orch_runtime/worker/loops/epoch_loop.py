@@ -54,10 +54,11 @@ class Epochs:
         position.epoch = steps.cursor.epoch
         position.in_epochs = True
         try:
-            while position.epoch < self._count and position.continues():
+            while position.epoch < (position.max_epochs or 0) and position.continues():
                 position.begin_epoch()
                 steps.epoch.begin(position.epoch)
-                steps.preinstall_state()
+                if position.preinstalls:
+                    steps.preinstall_state()
                 context.reporter.tell_epoch(position.epoch)
                 seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
                 yield position.epoch

@@ -58,6 +58,7 @@ class LoaderLoop:
     `shares` is true if this worker may have to compute more than one shard of a batch, and so to replay the loop body.
     """
 
+    shifts_slices = False  # an islice() around the loop counts the batches that a late worker has skipped
     saves_early_failures = True  # the step's state is saved after an exception before the backward pass
 
     def __init__(self, batch_loop: BatchLoop, loader: Loader, variables: LoopVariables, *, shares: bool) -> None:
@@ -167,7 +168,7 @@ class LoaderLoop:
         assert self._iteration is not None
         number = self._loader.order.number(self._iteration.passes.start)
         if number != self._given:
-            frame_variables.shift_count(self, frame, number - self._given)
+            frame_variables.shift_count(self, frame, number - self._given, slices=self.shifts_slices)
         self._given = number + 1
 
     def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:

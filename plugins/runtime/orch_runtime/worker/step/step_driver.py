@@ -298,6 +298,13 @@ class StepDriver:
         if self.cursor.is_epoch_start or self.cursor.epoch:
             self._state.arrival.show(self._prepared, is_epoch_start=self.cursor.is_epoch_start)
 
+    def install_state(self, *, is_final: bool) -> None:
+        """Install a state that has arrived, at any position. Unless `is_final`, the next batch installs it again."""
+        if is_final:
+            self._state.install()
+        else:
+            self._state.arrival.show(self._prepared, is_epoch_start=False)
+
     def is_stopping(self) -> bool:
         """Return whether training ends with the last applied step, because the script has called ``run.stop()``.
 

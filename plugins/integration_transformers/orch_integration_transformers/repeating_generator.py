@@ -1,0 +1,54 @@
+"""The count of the batches that a script's generator has handed on in earlier passes over the training data.
+
+In ``for step, batch in enumerate(for_ever(loader))``, a new worker's `enumerate` has to begin after all of them.
+"""
+
+from inspect import CO_GENERATOR
+from itertools import takewhile
+from types import FrameType
+
+from orch_adapters import calling_frames, shift_readers
+
+
+class RepeatingGenerator:
+    """The innermost generator that has read the end of one pass and the start of the next, if there is one.
+
+    Each method takes the frame that is asking the loader for a batch.
+    """
+
+    def __init__(self) -> None:
+        self.in_pass = 0  # the batches of the present pass that the script has finished
+        self._earlier = 0  # the batches of the earlier passes
+        self._known = 0  # those of them that the readers in this process have counted
+        self._depth = 0  # of the generator on the stack
+        self._ended: list[FrameType] = []  # the generators that have read the end of the last pass
+        self._has_arrived = False
+
+    def end_pass(self, frame: FrameType) -> None:
+        self._ended = _generators(frame)
+
+    def begin_pass(self, frame: FrameType) -> None:
+        depths = [depth for depth, one in enumerate(_generators(frame)) if one in self._ended]
+        if depths:
+            self._depth, self._earlier = depths[0], self._earlier + self.in_pass
+            self._known = self._known if self._has_arrived else self._earlier
+        elif not self._has_arrived:
+            self._earlier = self._known = 0
+        self._ended, self.in_pass = [], 0
+
+    def catch_up(self, frame: FrameType) -> None:
+        """Advance the readers of the generator to the count of a state that has arrived."""
+        generators, self._has_arrived = _generators(frame), False
+        if self._earlier != self._known and self._depth < len(generators):
+            shift_readers(generators[self._depth], self._earlier - self._known)
+        self._known = self._earlier
+
+    def state(self) -> tuple[int, int, int]:
+        return self._depth, self._earlier, self.in_pass
+
+    def load(self, state: tuple[int, int, int]) -> None:
+        (self._depth, self._earlier, self.in_pass), self._has_arrived = state, True
+
+
+def _generators(frame: FrameType) -> list[FrameType]:
+    return [*takewhile(lambda one: one.f_code.co_flags & CO_GENERATOR, calling_frames(frame))]

@@ -1,0 +1,290 @@
+"""The job's loop over epochs, driven by the loops that an Accelerate script has around its batches.
+
+With ``for epoch in range(n)`` around a `for` loop over the data, each iteration is an epoch of the job. Otherwise each
+pass over the training data is one, and the positions of the script's ranges are part of the job's state.
+
+The source only suggests which case it is. The first request for a batch decides, and the job records the outermost
+loop of that request. A later worker joins when it reaches that loop, so it enters with the job's variables, or skips
+the loop if training is over.
+"""
+
+import ast
+import dis
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any, NoReturn
+
+from orch_adapters import Generators, Training, adapter_session, fingerprints, say, script_frames, shift_readers
+from orch_core import Run
+from orch_core.contracts.errors import LoopError
+from orch_integration_transformers import training_loop_detection as detection
+from orch_integration_transformers import unsupported_accelerate
+from orch_integration_transformers.loop_entrance import LoopEntrance, jump_into, jump_past
+from orch_integration_transformers.resumable_range import OtherLoops, Position, Positions, Sized, Watch
+from orch_integration_transformers.training_loop_detection import Reader, Running
+
+ENDLESS = 2**31 - 1  # epochs
+# The instructions of `break` and `return` that drop an iterator. They cannot raise.
+LEAVES_LOOP = ("POP_TOP", "POP_ITER")
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The script at the moment at which it has reached a loop that may train."""
+
+    at: Running
+    generators: Generators
+    other_loops: int  # over loaders, so far
+    values: Mapping[Any, Any] | None  # their fingerprints, if training begins only later
+
+
+class ScriptEpochs:
+    """The job's epochs in an Accelerate script.
+
+    Args:
+        begin: Prepares the script's objects. It also gets the first epoch.
+        close_pass: Closes the loop over the training data, if one is open.
+    """
+
+    def __init__(self, run: Run, begin: Callable[[Start, int], Training], close_pass: Callable[[], None]) -> None:
+        self._run, self._begin, self._close_pass = run, begin, close_pass
+        self._control = adapter_session(run).step_loop
+        self._watch, self._entrance = Watch(self._take), LoopEntrance(self._reach)
+        self.positions, self.other_loops = Positions(), OtherLoops()
+        self.has_ended = False  # the script has left its training loop
+        self.outer_name = ""  # of the outermost loop that trains; "" once the script has left it
+        self._training: Training | None = None
+        self._epochs: Generator[int] | None = None
+        self._counting: Position | None = None  # the script's loop over epochs
+        self._starts: dict[detection.Loop, Start] = {}
+        self._outer: Running | None = None  # the outermost loop, if it counts steps
+        self._is_unread = False  # the present epoch has begun before the script has asked for its first batch
+        self._empty_loops = 0
+
+    @property
+    def are_counted(self) -> bool:
+        """Whether the job's epochs are the iterations of one of the script's loops."""
+        return self._counting is not None
+
+    def watch(self, frame: FrameType) -> None:
+        """Watch for the training loop, after the script has called `prepare` at `frame`."""
+        self._starts.clear()
+        self._watch.begin(frame)
+        files = {caller.f_code.co_filename for caller in script_frames(frame)}
+        find = detection.loops_of if self._known_entrance else detection.while_loops_with_next
+        self._entrance.begin(frame, {file: find(file) for file in files})
+
+    # ---------------------------------------------------------------- entering the loops
+
+    @property
+    def _known_entrance(self) -> str:
+        return (self._control.entrance or "") if self._run.step and self._training is None else ""
+
+    def _start_at(self, at: Running, *, is_tentative: bool = False) -> Start:
+        return Start(at, Generators.now(), self.other_loops.counted, fingerprints(at.frame) if is_tentative else None)
+
+    def _open(self, start: Start, count: int = ENDLESS, first: int = 0) -> None:
+        self._entrance.end()
+        self._starts.clear()
+        self._training = self._begin(start, first)
+        self._epochs = self._training.epochs(count, start=first)
+        self._training.session.at_script_end.append(self.end)
+        self._control.has_left = self._has_left
+
+    def _next_epoch(self) -> int | None:
+        assert self._epochs is not None
+        return next(self._epochs, None)
+
+    def _join(self, at: Running, *, installs: bool = True) -> None:
+        """Join the job at its loop over steps. With `installs`, the script gets the job's state at once."""
+        self._open(self._start_at(at))
+        assert self._training is not None
+        self._outer = at
+        self._control.postpone_state()
+        if self._next_epoch() is None:
+            if self._training.is_stopped:
+                self.leave_script()
+            return
+        self._is_unread = True
+        if installs:
+            self._control.install_state(is_final=False)
+            if not self.outer_name:  # the state is from the end of the loop, and not from a request for a batch
+                self._control.install_state(is_final=True)
+
+    def _reach(self, frame: FrameType, loop: detection.Loop) -> None:
+        at = Running(frame, loop)
+        if not (name := self._known_entrance):
+            if loop not in self._starts or self._starts[loop].at != at:
+                self._starts[loop] = self._start_at(at, is_tentative=True)
+        elif name == at.name:
+            self._join(at, installs=isinstance(loop, ast.While))
+            if not self._is_unread or self.outer_name not in ("", name):
+                jump_past(frame, loop)
+            elif self.outer_name and isinstance(loop, ast.While):
+                jump_into(frame, loop)
+
+    def _take(self, at: Running, found: range) -> Iterable[int]:
+        """Return what a loop that may train iterates over, in place of the range `found`."""
+        may_begin, first = self._training is None and not self.positions.open, None
+        if may_begin and self._known_entrance == _as_range(at.name):
+            self._join(at)
+        elif may_begin and not self._is_in_started_loop(at.frame) and detection.is_over_epochs(at.loop):
+            first = found.start if found.step == 1 and found.start >= 0 else 0
+            self._open(self._start_at(at), first + len(found), first)
+        elif may_begin:
+            self._starts[at.loop] = self._start_at(at, is_tentative=True)
+        position = self.positions.enter(at, found)
+        if first is not None:
+            self._counting, self._is_unread = position, True
+        elif self._training is not None and self._training.session.has_ended and self.positions.has_trained(at.name):
+            position.rest = range(0)
+        return Sized(lambda: self._numbers(position, found, first or 0), found, lambda: self.positions.leave(position))
+
+    def _is_in_started_loop(self, frame: FrameType) -> bool:
+        return any(isinstance(loop, ast.While) and one.at.encloses(frame) for loop, one in self._starts.items())
+
+    def _numbers(self, position: Position, found: range, first: int) -> Iterator[int]:
+        expected = found.start
+        try:
+            while rest := self._rest_of(position, found, first):
+                if rest[0] != expected:
+                    shift_readers(sys._getframe(), (rest[0] - expected) // found.step)
+                position.rest, expected = rest[1:], rest[0] + found.step
+                yield rest[0]
+        except GeneratorExit:
+            frame = position.at.frame
+            self._leave(position, is_on_purpose=dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP)
+        else:
+            self._leave(position, is_on_purpose=True)
+
+    def _rest_of(self, position: Position, found: range, first: int) -> range:
+        if position is not self._counting:
+            return position.rest
+        self._close_pass()
+        return range(0) if (epoch := self._next_epoch()) is None else found[epoch - first :]
+
+    # ---------------------------------------------------------------- passes over the training data
+
+    def begin_pass(self, frame: FrameType, reader: Reader) -> bool:
+        """Begin the epoch for a pass that the script asks for at `frame`. Return False if training is over."""
+        is_unread, self._is_unread = self._is_unread, False
+        if self._counting is not None and (reader.is_for or not is_unread):
+            self._watch.end()
+            return True
+        ranges = {position.at.loop for position in self.positions.open}
+        unsupported_accelerate.check_outer_loops([loop for loop in reader.around if loop not in ranges])
+        if self._counting is not None:  # the supposed loop over epochs counts steps
+            self._outer, self._counting = self._counting.at, None
+            self._control.set_epoch_count(ENDLESS)
+            self._control.decide_entrance(_as_range(self._outer.name))
+        elif self._training is None:
+            self._open(self._first_start(frame, reader))
+        if is_unread or self._next_epoch() is not None:
+            return True
+        self._empty_loops += 1
+        if self._empty_loops > 1 or not reader.is_for:  # the script would ask for batches for ever
+            self.leave_script()
+        return False
+
+    def _first_start(self, frame: FrameType, reader: Reader) -> Start:
+        """Return where training begins, and record that loop for later workers if they can join at its entrance."""
+        assert reader.loop is not None
+        outer = next((one for one in reader.running if one.loop in self._starts), reader.running[-1])
+        if isinstance(outer.loop, ast.While):
+            name = outer.name if outer.loop in self._starts and not reader.is_for else ""
+        elif outer.loop in self._starts:
+            name = _as_range(outer.name)
+        else:
+            name = outer.name if reader.is_for and len(reader.running) == 1 else ""
+        if self._run.step and self._control.entrance is None:  # the checkpoint is from a release up to 0.1.2
+            name = ""
+        if not name or self._control.decide_entrance(name) != name:
+            return self._start_at(Running(frame, reader.loop))
+        self._outer = outer
+        return self._starts.get(outer.loop) or self._start_at(outer)
+
+    def note_request(self, frame: FrameType) -> None:
+        """Record the loops in which the script asks for a batch at `frame`."""
+        if self._outer is not None and not self._outer.encloses(frame):  # a later phase of the training
+            reader, ranges = detection.reader_of(frame), {position.at.loop for position in self.positions.open}
+            unsupported_accelerate.check_outer_loops([loop for loop in reader.around if loop not in ranges])
+            self._outer = next((one for one in reader.running if one.frame is self._outer.frame), None)
+        self.outer_name = "unknown" if self._outer is None else self._outer.name
+        self.positions.note_request()
+
+    def count_other_loop(self) -> None:
+        """Count a loop over a loader that does not train, unless the state that has arrived includes it."""
+        if not (self._is_unread and self.outer_name):
+            self.other_loops.count()
+
+    def has_epoch_end(self, reader: Reader) -> bool:
+        """Return whether the script may call anything between the end of this pass and the end of its loops."""
+        return self._counting is None or detection.calls_after(reader.loop, self._counting.at.loop)
+
+    # ---------------------------------------------------------------- leaving the loops
+
+    def _leave(self, position: Position, *, is_on_purpose: bool) -> None:
+        """Handle the end of a loop over a range. Unless `is_on_purpose`, an exception may have ended it."""
+        self.positions.leave(position)
+        if self._training is None or self._epochs is None:
+            self._starts.pop(position.at.loop, None)
+        elif position is self._counting:
+            self.has_ended = True
+            self._watch.end()
+            if is_on_purpose:
+                self._close_pass()
+            if self._training.session.is_training and not self._training.is_in_pass:
+                self._training.state.hold()  # a worker that joins now runs the code after the loop itself
+            self._epochs.close()
+            if is_on_purpose:
+                self._run.log()  # waits for the other workers and for the last checkpoint, before the script can fail
+        elif is_on_purpose and position.at == self._outer and not detection.trains_after(position.at):
+            self.end()
+
+    def _has_left(self) -> bool:
+        """Return whether the script has left its loop over steps. Python reports that only for a range."""
+        outer = self._outer
+        if outer is None or threading.current_thread() != threading.main_thread():
+            return False
+        return not (outer.encloses(sys._getframe()) or sys.exception() or detection.trains_after(outer))
+
+    def end_if_left(self) -> None:
+        """End training if the script has left its loop over steps."""
+        if not self.has_ended and self._has_left():
+            self.end()
+
+    def end(self) -> None:
+        """End training with the present step, unless the script's own loop over epochs does that."""
+        if self._epochs is None or self.are_counted or self.has_ended:
+            return
+        if self._is_unread and self.outer_name and not self.positions.has_trained(self.outer_name):
+            raise LoopError(
+                "a new or resumed worker has left the script's loop before the batch at which the job continues: count "
+                "a step after taking its batch, not before"
+            )
+        self.has_ended, self.outer_name = True, ""
+        self._watch.end()
+        with self._control.ending():
+            self._close_pass()
+        self._next_epoch()
+
+    def leave_script(self) -> NoReturn:
+        """Wait for the end of the job, and exit. Raises LoopError if the code after the loops has yet to run."""
+        assert self._training is not None
+        self._next_epoch()
+        self.has_ended = True
+        if self._training.is_stopped or not self._run.is_main:
+            say(self._run, "the job was stopped, so the script exits within its loop: `orch resume` runs the rest")
+            sys.exit(0)
+        raise LoopError(
+            "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
+            "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
+        )
+
+
+def _as_range(name: str) -> str:
+    """Return the entrance of a loop over a range, which lies after the range's bounds have been computed."""
+    return f"{name} in range"

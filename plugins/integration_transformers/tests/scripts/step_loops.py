@@ -1,0 +1,163 @@
+"""Accelerate loops that count steps, and evaluate with the function that also trains.
+
+step_loops.py KIND [STEPS]. The job stops after the batch that STOP_AT names.
+"""
+
+import itertools
+import json
+import os
+import sys
+from pathlib import Path
+
+import torch
+from accelerate import Accelerator
+from torch.utils.data import DataLoader
+from tqdm.auto import tqdm, trange
+
+from orch_runtime.api.training import current
+from tests.support.frameworks import die_at
+
+STEPS = int(sys.argv[2]) if sys.argv[2:] else 18
+
+accelerator = Accelerator(cpu=True)
+torch.manual_seed(0)
+model, rows = torch.nn.Linear(1, 1), torch.arange(20.0)[:, None] / 20
+optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.5)
+schedulers = [torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.8)]
+model, optimizer, loader, held_out = accelerator.prepare(
+    model, optimizer, DataLoader(rows, 4, shuffle=True), DataLoader(rows[:8], 4)
+)
+seen, scores = [], []
+
+
+def compute(batch, step=None):
+    loss = (model(batch) - 1).square().mean()
+    if step is not None:
+        accelerator.backward(loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        schedulers[0].step()
+        seen.append([step, *batch.flatten().tolist()])
+        die_at(len(seen))
+        if os.environ.get("STOP_AT") == str(len(seen)):
+            current().stop()
+    return loss.item()
+
+
+def record(*row):
+    if accelerator.is_main_process:
+        with open("rows.jsonl", "a") as file:
+            print(json.dumps(row), file=file)
+
+
+@torch.no_grad()
+def evaluate(step):
+    for batch in held_out:
+        scores.append(compute(batch))
+    record(step, scores[-1])
+
+
+def for_ever():
+    while True:
+        yield from loader
+
+
+def generator():
+    batches = for_ever()
+    for step in tqdm(range(STEPS)):
+        if step % 12 == 0:
+            evaluate(step)
+        compute(next(batches), step)
+
+
+def accumulate(batches, step):
+    total = 0.0
+    for part in range(3):
+        total += compute(next(batches), 10 * step + part)
+    return total
+
+
+def helper():
+    batches, bar = for_ever(), trange(STEPS // 3)
+    for step in bar:
+        scores.append(accumulate(batches, step))
+
+
+def restarts():
+    batches, step, epoch = iter(loader), 0, 0
+    while step < STEPS:
+        if step % 12 == 0:
+            evaluate(step)
+        try:
+            batch = next(batches)
+        except StopIteration:
+            batches, epoch = iter(loader), epoch + 1
+            batch = next(batches)
+        compute(batch, 100 * epoch + step)
+        step += 1
+
+
+def breaks():
+    batches, step = for_ever(), 0
+    while True:
+        step += 1
+        compute(next(batches), step)
+        if step >= STEPS:
+            break
+
+
+def iterator_per_epoch():
+    for epoch in range(STEPS // 5):
+        batches = iter(loader)
+        for number in range(len(loader)):
+            compute(next(batches), 100 * epoch + number)
+        evaluate(epoch)
+
+
+def sliced():
+    for step, batch in enumerate(itertools.islice(for_ever(), STEPS)):
+        compute(batch, step)
+    scores.append(step)
+
+
+def zipped():
+    for step, batch in zip(range(STEPS), for_ever(), strict=False):
+        compute(batch, step)
+
+
+def phases():
+    batches = for_ever()
+    for step in range(6):
+        compute(next(batches), step)
+    for step in range(STEPS - 6):
+        compute(2 * next(batches), step)
+
+
+def epochs():
+    for epoch in tqdm(range(STEPS // 5)):
+        for batch in loader:
+            compute(batch, epoch)
+        evaluate(epoch)
+
+
+def second_iterator():
+    batches, factors = for_ever(), itertools.cycle([1, 2, 3])
+    for step in range(STEPS):
+        compute(next(factors) * next(batches), step)
+
+
+def short_epochs():
+    batches = for_ever()
+    for epoch in range(3):
+        for batch in itertools.islice(batches, 2):
+            compute(batch, epoch)
+
+
+globals()[sys.argv[1]]()
+if accelerator.is_main_process:
+    die_at(0)
+    with open("rows.jsonl", "a") as file:
+        print('"end"', file=file)
+    written = [json.loads(line) for line in Path("rows.jsonl").read_text().splitlines()]
+    weights = [one.item() for one in model.parameters()]
+    Path("result.json").write_text(json.dumps({"seen": seen, "scores": scores, "weights": weights, "rows": written}))

@@ -1,0 +1,62 @@
+"""Accelerate loops that count steps get the batches of plain Python, also after stops and deaths."""
+
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import LiveJob
+from tests.support.frameworks import on_orch, reference
+from tests.support.scenarios import HANG_S
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+SCRIPT = Path(__file__).parent / "scripts" / "step_loops.py"
+KINDS = ["generator", "helper", "restarts", "breaks", "iterator_per_epoch", "sliced", "zipped", "phases", "epochs"]
+
+
+def kinds(*in_ci):
+    return [pytest.param(kind, marks=[] if kind in in_ci else pytest.mark.thorough) for kind in KINDS]
+
+
+def alone(folder, *args, stop_at=0, code=0):
+    options, env = ["--coordinators", "1", "--auto-resume"], {"STOP_AT": str(stop_at)}
+    with LiveJob(folder, SCRIPT, *args, workers=1, shards=2, options=options, env=env) as job:
+        ended = job.finish(HANG_S)
+    assert ended.code == code, ended.output[-4000:]
+    return ended
+
+
+@pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs"))
+def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
+    expected = reference(tmp_path / "plain", SCRIPT, kind, "15")
+    assert alone(tmp_path, kind, "15", stop_at=7).summary["steps"] == 7
+    found, ended = on_orch(tmp_path, SCRIPT, kind, "15", deaths="0@15", options=["--resume"])
+    assert found == pytest.approx(expected, abs=1e-5), ended.output
+    assert ended.summary["warnings"] == []
+
+
+@pytest.mark.parametrize("kind", kinds("helper"))
+def test_new_workers_enter_a_loop_in_the_middle_and_after_its_end(tmp_path, kind):
+    found, ended = on_orch(tmp_path, SCRIPT, kind, deaths="1@2,0@7,0@0", options=["--min-workers", "2"])
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, kind), abs=1e-5), ended.output
+
+
+@pytest.mark.parametrize("kind", kinds())
+def test_a_loop_continues_from_the_end_of_a_pass_and_then_for_more_steps(tmp_path, kind):
+    def without_rows(numbers):
+        return {name: one for name, one in numbers.items() if name.startswith(("seen", "weights"))}
+
+    alone(tmp_path, kind, "12", stop_at=5)
+    alone(tmp_path, kind, "12")
+    found, _ = on_orch(tmp_path, SCRIPT, kind, workers=1, options=["--resume"])
+    assert without_rows(found) == pytest.approx(without_rows(reference(tmp_path / "plain", SCRIPT, kind)), abs=1e-5)
+
+
+def test_an_iterator_that_a_resume_cannot_restore_is_named(tmp_path):
+    assert alone(tmp_path, "second_iterator", stop_at=7).summary["warnings"] == []
+    (warning,) = alone(tmp_path, "second_iterator").summary["warnings"]
+    assert "the iterator factors begins anew" in warning
+
+
+def test_an_iterator_that_outlasts_an_epoch_is_refused(tmp_path):
+    assert "reads an iterator of its training loader after" in alone(tmp_path, "short_epochs", code=2).output

@@ -1,0 +1,65 @@
+"""Control over the job's epochs for an adapter whose script counts steps, and takes each batch with `next()`.
+
+Such a script neither enters nor leaves its loop where an epoch begins or ends.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from orch_runtime.worker.decisions import OF_STATE, Decisions
+from orch_runtime.worker.loops.batch_loop import BatchLoop
+
+ENTRANCE = f"{OF_STATE}the loop over steps"
+
+
+class StepLoop:
+    """The operations on a worker's loops that an adapter needs for a loop over steps.
+
+    Attributes:
+        has_left: Returns whether the script has left that loop, even if the adapter has yet to end training.
+    """
+
+    def __init__(self, batch_loop: BatchLoop, decisions: Decisions) -> None:
+        self._batch_loop, self._decisions = batch_loop, decisions
+        self._position, self._steps = batch_loop.context.position, batch_loop.context.steps
+        self.has_left: Callable[[], bool] = lambda: False
+
+    @property
+    def entrance(self) -> Any:
+        """The name of the script's loop in which the job has begun to train, or None if none is recorded."""
+        return self._decisions.get(ENTRANCE)
+
+    def decide_entrance(self, name: str) -> str:
+        """Propose a value for `entrance`, and return the job's decision."""
+        return self._decisions.decide(ENTRANCE, name)
+
+    def set_epoch_count(self, count: int) -> None:
+        """Change the number of epochs, before the first loop over batches begins."""
+        self._position.max_epochs = count
+
+    def postpone_state(self) -> None:
+        """Keep a state that arrives out of the script's objects until the first batch, or `install_state`."""
+        self._position.preinstalls = False
+
+    def install_state(self, *, is_final: bool) -> None:
+        """Install a state that has arrived. Unless `is_final`, the first batch installs it again."""
+        self._steps.install_state(is_final=is_final)
+
+    @contextmanager
+    def ending(self) -> Iterator[None]:
+        """End training with the present step. The caller closes its loop over batches within the context.
+
+        In contrast to a `break`, a resumed job continues with the next batch, and epochs stay regular.
+        """
+        position, history, loop = self._position, self._steps.history, self._batch_loop
+        position.max_steps, was_irregular = self._steps.global_step, history.irregular
+        if loop.batch is not None and loop.inner_done and position.loader is not None:
+            position.next_start = position.loader.order.batch(position.start).stop
+        yield
+        history.irregular = was_irregular
+
+    @property
+    def repeats_loop_end(self) -> bool:
+        """Whether a stop has ended the loop over batches, and a resumed job will run the code after that loop again."""
+        return self._batch_loop.was_stopped and self._position.in_epochs
