@@ -13,14 +13,14 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from tests.support import timeout_factor  # noqa: F401 - first, as its docstring explains
 
 # isort: split
-from tests.differential import cases, scripts
+from tests.differential import cases, mutants, scripts
 from tests.differential.verdicts import FAILED, NAMED, OUTCOMES, REFUSED, examine
 from tests.support import warm
 from tests.support.cpu_time import CpuClock
@@ -40,7 +40,7 @@ def main() -> int:
             print(f"# {_title(seed)}\n# {' '.join(idiom.name for idiom in case.idioms)}\n{scripts.compose(case)}")
         return 0
     clock, began = CpuClock(), time.monotonic()
-    results = [result for seed, result in _held_before(options.results).items() if seed in seeds]
+    results = [result for seed, result in _held_before(options.results, options.mutant).items() if seed in seeds]
     for result in _run_all(sorted({*seeds} - {result["seed"] for result in results}), options):
         results.append(result)
         print(f"[{len(results)}/{len(seeds)}] {_describe(result)}", file=sys.stderr, flush=True)
@@ -63,6 +63,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--json", action="store_true", help="print the totals and all results as JSON")
     add("--show", action="store_true", help="print the scripts and their faults instead of running them")
     add("--keep", type=Path, metavar="FOLDER", help="keep each seed's files and output in a new folder below FOLDER")
+    add("--mutant", choices=mutants.MUTANTS, default="", help="put a fault back into orch, so that some seeds fail")
     return parser
 
 
@@ -79,10 +80,10 @@ def _count(text: str) -> int:
     return int(text)
 
 
-def _held_before(path: Path | None) -> dict[int, Result]:
+def _held_before(path: Path | None, mutant: str) -> dict[int, Result]:
     """Return the newest result of each seed in a results file, unless that is a failure."""
     lines = path.read_text().splitlines() if path and path.exists() else []
-    newest = {result["seed"]: result for result in map(json.loads, lines)}
+    newest = {result["seed"]: result for result in map(json.loads, lines) if result["mutant"] == mutant}
     return {seed: result for seed, result in newest.items() if result["outcome"] != FAILED}
 
 
@@ -105,9 +106,10 @@ def _run(seed: int, options: argparse.Namespace) -> Result:
         options.keep.mkdir(parents=True, exist_ok=True)
         kept = tempfile.mkdtemp(prefix=f"{seed}-", dir=options.keep)
     with tempfile.TemporaryDirectory() as scratch:
-        verdict = examine(case, Path(kept or scratch))
+        verdict = examine(replace(case, mutant=options.mutant), Path(kept or scratch))
     return {
         "seed": seed,
+        "mutant": options.mutant,
         "kind": case.kind,
         "idioms": [idiom.name for idiom in case.idioms],
         "outcome": verdict.outcome,
@@ -138,6 +140,7 @@ def _totals(results: Sequence[Result]) -> dict[str, Any]:
         **{outcome: counts[outcome] for outcome in OUTCOMES},
         "failed_seeds": sorted(result["seed"] for result in results if result["outcome"] == FAILED),
         "seeds_with_needless_warnings": sum(bool(result["needless_warnings"]) for result in results),
+        "seeds_with_warnings_of_permitted_differences": sum(bool(result["permitted"]) for result in results),
         "seeds_with_a_known_limit": sum(not limits.isdisjoint(result["idioms"]) for result in results),
         "idioms_used": len({name for result in results for name in result["idioms"]}),
         "holds": not counts[FAILED] and not excuses_too_many,

@@ -69,6 +69,7 @@ class Case:
     kill: Point
     stop: Point
     min_workers: int = 2
+    mutant: str = ""  # a fault to put back into orch: see `mutants`
 
 
 IDIOMS = {

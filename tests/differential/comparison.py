@@ -45,6 +45,13 @@ def compare(case: Case, expected: Run, found: Run, *, exact: bool = False) -> It
                 yield Difference(name, detail)
 
 
+def in_parts(case: Case, run: Run) -> list[str]:
+    """Return the files and folders of a resumed job that exist under two times, or that have a stopped end's row."""
+    patterns = [pattern for idiom in case.idioms for pattern in idiom.continued]
+    twice = [name for name, parts in contents.read_all(run.project).items() if len(parts) > 1]
+    return [*run.rows_at_stop, *(name for name in twice if any(fnmatch(name, pattern) for pattern in patterns))]
+
+
 def _in_steps(subject: str, expected: Run, found: Run, exact: bool) -> Iterator[str]:
     def value(report: Any) -> Any:
         return report["samples"] if subject == SAMPLES else torch.tensor(report["weights"])

@@ -22,6 +22,7 @@ FRAMEWORKS = ("accelerate", "transformers", "lightning")
 GENERATOR_STATES = ("rng_state.pth", "random_states_0.pkl")
 #: The fields whose values may differ, for each pattern of file names.
 VOLATILE = {
+    "training_args.bin": ("local_process_index",),  # of the worker that has written the checkpoint
     "trainer_state.json": ("*_runtime", "*_per_second"),
     "*_results.json": ("*_runtime", "*_per_second"),
 }

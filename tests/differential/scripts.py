@@ -21,7 +21,11 @@ COMMAND = ("train.py", "--rate", "0.04")
 def project(case: Case) -> dict[str, str]:
     """Return the text of each file that exists before the script of `case` starts."""
     files = {name: text for idiom in case.idioms for name, text in idiom.files.items()}
-    return {**files, "train.py": compose(case), "probe.py": (HERE / "probe.py").read_text()}
+    files |= {"train.py": compose(case), "probe.py": (HERE / "probe.py").read_text()}
+    if case.mutant:
+        files["mutants.py"] = (HERE / "mutants.py").read_text()
+        files["probe.py"] += f"\nimport mutants\nmutants.apply({case.mutant!r})\n"
+    return files
 
 
 def compose(case: Case) -> str:

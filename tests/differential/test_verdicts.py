@@ -99,6 +99,13 @@ def test_only_a_resume_may_continue_a_log_under_a_later_time(run, mode, outcome)
     assert judge(CASE, run(PLAIN, {f"train-{EARLY}.log": "1\n2\n"}), found).outcome == outcome
 
 
+def test_a_warning_about_a_second_folder_does_not_excuse_a_lost_file(run):
+    plain = run(PLAIN, {f"experiments/{EARLY}/{name}": "" for name in "abc"})
+    files = {f"experiments/{EARLY}/a": "", f"experiments/{LATE}/c": ""}
+    verdict = judge(CASE, plain, run(RESUMED, files, [f"the files continue in experiments/{LATE}"]))
+    assert verdict.failures == ["resumed: experiments/TIME/b: is missing"]
+
+
 def test_a_stopped_script_may_run_its_end(run):
     found = run(RESUMED, {"experiments.log": "a\nstopped\nb\n"}, rows_at_stop={"experiments.log": 2})
     assert judge(CASE, run(PLAIN, {"experiments.log": "a\nb\n"}), found).outcome == EQUAL

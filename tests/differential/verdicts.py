@@ -1,13 +1,13 @@
 """The decision whether a case holds: every difference must be named in the summary, or the script must be refused."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePath
 
 from tests.differential import contents, scripts
 from tests.differential.cases import Case
-from tests.differential.comparison import compare
+from tests.differential.comparison import compare, in_parts
 from tests.differential.runs import KILLED, PLAIN, RESUMED, UNDISTURBED, Run, Runner
 
 EQUAL, NAMED, REFUSED, FAILED = OUTCOMES = ("equal", "named", "refused", "failed")
@@ -21,12 +21,14 @@ class Verdict:
     Attributes:
         failures: Differences that no warning names, and runs that have failed or have missed their fault.
         named: Differences that a warning names.
-        needless_warnings: The warnings of runs without any difference.
+        permitted: Warnings about differences that need none, such as a second folder with a later time.
+        needless_warnings: The other warnings of runs without any difference.
         refusal: The end of the output, if orch has refused the script before any update.
     """
 
     failures: list[str] = field(default_factory=list)
     named: list[str] = field(default_factory=list)
+    permitted: list[str] = field(default_factory=list)
     needless_warnings: list[str] = field(default_factory=list)
     refusal: str = ""
 
@@ -59,22 +61,31 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
             details = {one.subject: one.detail for one in compare(case, plain, run)}
             for one in compare(case, undisturbed, run, exact=True) if undisturbed else ():
                 details.setdefault(one.subject, f"against the undisturbed job, {one.detail}")
-            for subject, detail in details.items():
-                findings = verdict.named if is_named(subject, case, run) else verdict.failures
-                findings.append(f"{run.mode}: {subject}: {detail}")
-            if not details:
-                verdict.needless_warnings += [f"{run.mode}: {warning}" for warning in run.warnings]
+            _add_findings(verdict, case, run, details)
             if run.mode == UNDISTURBED:
                 undisturbed = run
     return verdict
 
 
-def is_named(subject: str, case: Case, run: Run) -> bool:
+def _add_findings(verdict: Verdict, case: Case, run: Run, details: Mapping[str, str]) -> None:
+    """Match a run's differences, given by their subjects, with its warnings."""
+    joined = in_parts(case, run) if run.warnings and run.mode == RESUMED else []
+    permitted = [text for text in run.warnings if any(_names(text, name, case, run) for name in joined)]
+    others = [text for text in run.warnings if text not in permitted]  # a second folder does not excuse a lost file
+    verdict.permitted += [f"{run.mode}: {text}" for text in permitted]
+    for subject, detail in details.items():
+        is_named = any(_names(text, subject, case, run) for text in others)
+        (verdict.named if is_named else verdict.failures).append(f"{run.mode}: {subject}: {detail}")
+    if not details:
+        verdict.needless_warnings += [f"{run.mode}: {text}" for text in others]
+
+
+def _names(warning: str, subject: str, case: Case, run: Run) -> bool:
     """Return whether a warning names a file, a folder that contains it, or a source that its idiom has declared.
 
     No idiom gives orch a reason to train other samples or weights, so no warning excuses those.
     """
-    text = contents.normal_name("\n".join(run.warnings))
+    text = contents.normal_name(warning)
     paths = {word.rstrip(".") for word in re.findall(r"[\w./=-]+", text)}
     names = {subject, f"{run.project}/{subject}"}
     for folder in PurePath(subject).parents[:-1]:
