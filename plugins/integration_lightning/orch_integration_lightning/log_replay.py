@@ -11,6 +11,13 @@ import torch
 from torchmetrics import Metric
 
 from orch_adapters import Outcome
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "lightning.LightningModule.log",
+    reason="Within a step, records self.log(), so that every worker can log the whole batch's values.",
+    off="--no-integrations",
+)
 
 BATCH_SIZE = "the batch size for self.log()"
 LOCAL = ("sync_dist_group", "enable_graph")  # arguments that mean nothing on another worker
@@ -44,11 +51,8 @@ def recorded(module: Any, inputs: Any) -> Iterator[dict[str, Any]]:
         if (size := _batch_size(inputs)) is not None:
             results[BATCH_SIZE] = size
 
-    vars(module)["log"] = log
-    try:
+    with PATCH.temporarily(module, "log", log):
         yield results
-    finally:
-        del vars(module)["log"]
 
 
 def replay(module: Any, outcome: Outcome, ranks: Sequence[Outcome] = ()) -> dict[str, float]:

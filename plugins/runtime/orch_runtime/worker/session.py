@@ -23,6 +23,7 @@ from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.local import local_ranks
+from orch_runtime.patch_registry import Patch
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker import accelerator, script_errors
@@ -46,6 +47,10 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.view.control_bridge import ControlBridge
+
+PATCH = Patch(
+    "sys.excepthook", reason="Under plain Python, adds hints to a script's error, and then calls the earlier hook."
+)
 
 RETRY_SHARE = 0.75  # of the grace period; the rest is for the last attempt and the exit
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
@@ -132,7 +137,7 @@ class Session:
                 previous(kind, error, trace)
             session.save_before_failing(error)
 
-        sys.excepthook = explain
+        PATCH.set(sys, "excepthook", explain)
         atexit.register(session._at_exit)
         return session
 
