@@ -52,6 +52,7 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
     if plain.code or plain.problem or not plain.updates:
         return Verdict([f"{PLAIN}: the script itself does not train: {_last_words(plain)}"])
     verdict, undisturbed = Verdict(), None
+    unreliable: set[str] = set()  # the subjects in which the undisturbed job itself differs
     for run in jobs:
         if run.mode == UNDISTURBED and run.code == REFUSAL_CODE and not run.has_updated:
             verdict.refusal = f"{run.mode}: {_last_words(run)}"
@@ -60,10 +61,11 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
         else:
             details = {one.subject: one.detail for one in compare(case, plain, run)}
             for one in compare(case, undisturbed, run, exact=True) if undisturbed else ():
-                details.setdefault(one.subject, f"against the undisturbed job, {one.detail}")
+                if one.subject not in unreliable:
+                    details.setdefault(one.subject, f"against the undisturbed job, {one.detail}")
             _add_findings(verdict, case, run, details)
             if run.mode == UNDISTURBED:
-                undisturbed = run
+                undisturbed, unreliable = run, {*details}
     return verdict
 
 
