@@ -36,6 +36,7 @@ from orch_adapters.shared_evaluation import load, share
 from orch_adapters.training import MicroBatchLoader, Training, ranks_of, say, start
 from orch_adapters.variable_liveness import parsed
 from orch_adapters.world_size import show_world_size, world_size_for
+from orch_adapters.write_turns import WriteTurns
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import (
     Generators,
@@ -61,6 +62,7 @@ __all__ = [
     "RankState",
     "Snapshot",
     "Training",
+    "WriteTurns",
     "adapter_session",
     "as_data_loader",
     "avoid_own_checkpoint",

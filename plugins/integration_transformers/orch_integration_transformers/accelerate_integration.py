@@ -236,7 +236,9 @@ class OnOrch(CountsRanks, Accelerator):
         loop = self.loops.loop
         if loop is None:
             raise NeedsTorchrun(unsupported_accelerate.BACKWARD)
+        self.loops.write_turns.release()
         super().backward(loss, **options)
+        self.loops.write_turns.release()  # of a file that orch or a replay has written
         self.loops.counted = None
 
     def log(self, values: Any, step: int | None = None, log_kwargs: Any = None) -> None:
@@ -271,6 +273,7 @@ class OnOrch(CountsRanks, Accelerator):
     def wait_for_everyone(self) -> None:
         self.loops.epochs.end_if_left()
         if not (self.loops.counted is not None or self._is_writing or process_identity.is_alone()):
+            self.loops.write_turns.release()
             orch_adapters.wait_for_main()
             self.run.once(lambda: None)
 
@@ -334,6 +337,8 @@ class OnOrch(CountsRanks, Accelerator):
                 self._is_writing = False
 
         if not (self.loops.counted is not None or process_identity.is_alone() or is_for_main(frame)):
+            self.loops.write_turns.release()
             self.run.once(write)
+            self.loops.write_turns.release()
         elif self.run.is_main:
             write()

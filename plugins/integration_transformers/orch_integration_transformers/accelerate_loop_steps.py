@@ -15,6 +15,8 @@ from orch_adapters import (
     Generators,
     MicroBatchLoader,
     Training,
+    WriteTurns,
+    adapter_session,
     decide,
     fingerprints,
     say,
@@ -42,6 +44,7 @@ class CustomLoops:
     def __init__(self, accelerator: Any, run: Run) -> None:
         self._accelerator, self._run = accelerator, run
         self.epochs = ScriptEpochs(run, self._begin, self._close_pass)
+        self.write_turns = WriteTurns(adapter_session(run).folder)
         self.training: Training | None = None
         self.loop: CustomLoop | None = None  # over the training data, while it runs
         self.was_loaded = False  # the script has called load_state()
@@ -146,7 +149,8 @@ class CustomLoops:
                 if loop.is_repeated and self.counted is not None:
                     accelerator.step = self.counted  # the script has skipped its part, but others have not
                 self.counted, self._is_asking = accelerator.step, False
-                yield batch
+                with self.write_turns.taken():
+                    yield batch
                 self._repeater.in_pass = loop.number + 1
                 self._note_request(sys._getframe(2), reader)
         finally:
@@ -158,7 +162,7 @@ class CustomLoops:
         self._is_asking = True
         self._repeater.end_pass(sys._getframe(2))
         session = training.session
-        if session.step_loop.repeats_loop_end and session.spec.checkpoint and self.epochs.has_epoch_end(reader):
+        if session.is_epoch_interrupted and session.spec.checkpoint and self.epochs.has_epoch_end(reader):
             self.epochs.leave_script()
 
     def _new_loop(self, loader: Any, reader: Reader) -> CustomLoop:

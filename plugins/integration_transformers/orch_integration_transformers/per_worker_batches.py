@@ -41,10 +41,3 @@ class CountsRanks:
         if is_own_module(module) and (ranks := ranks_of(start())) > 1 and not is_from_earlier_release():
             return world_size_for(frame, ranks)
         return 1 if module.partition(".")[0] == "accelerate" else self.ranks or 1
-
-
-def mix_in(instance: Any, mixin: type) -> None:
-    """Give an object the methods of `mixin` in front of those of its class, under the name of that class."""
-    if not isinstance(instance, mixin):
-        kind = type(instance)
-        instance.__class__ = type(kind.__name__, (mixin, kind), {"__module__": kind.__module__})

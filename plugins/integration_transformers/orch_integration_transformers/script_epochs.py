@@ -73,6 +73,8 @@ class ScriptEpochs:
         """Watch for the training loop, after the script has called `prepare` at `frame`."""
         self._starts.clear()
         self._watch.begin(frame)
+        if self._known_entrance.endswith(_as_range("")):
+            return
         files = {caller.f_code.co_filename for caller in script_frames(frame)}
         find = detection.loops_of if self._known_entrance else detection.while_loops_with_next
         self._entrance.begin(frame, {file: find(file) for file in files})
@@ -269,6 +271,10 @@ class ScriptEpochs:
         self._watch.end()
         with self._control.ending():
             self._close_pass()
+        outer = self._outer
+        if outer is not None and (isinstance(outer.loop, ast.While) or self.positions.has_trained(outer.name)):
+            assert self._training is not None
+            self._training.state.release()  # a later worker skips the whole loop, with its code after the last pass
         self._next_epoch()
 
     def leave_script(self) -> NoReturn:

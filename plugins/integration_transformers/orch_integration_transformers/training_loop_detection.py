@@ -215,10 +215,14 @@ def _functions(modules: int) -> dict[str, list[ast.stmt]]:
     """
     found: dict[str, list[ast.stmt]] = {}
     for name in filter(is_own_module, [*sys.modules]):
-        for node in ast.walk(parsed(getattr(sys.modules[name], "__file__", None) or "") or ast.Pass()):
-            if isinstance(node, ast.FunctionDef):
-                found.setdefault(node.name, []).extend(node.body)
+        for node in _functions_of(getattr(sys.modules[name], "__file__", None) or ""):
+            found.setdefault(node.name, []).extend(node.body)
     return found
+
+
+@functools.cache
+def _functions_of(path: str) -> list[ast.FunctionDef]:
+    return [node for node in ast.walk(parsed(path) or ast.Pass()) if isinstance(node, ast.FunctionDef)]
 
 
 @functools.cache

@@ -1,5 +1,6 @@
 """Accelerate loops that count steps get the batches of plain Python, also after stops and deaths."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 SCRIPT = Path(__file__).parent / "scripts" / "step_loops.py"
 KINDS = ["generator", "helper", "restarts", "breaks", "iterator_per_epoch", "sliced", "zipped", "phases", "epochs"]
+KINDS += ["limited_epochs"]
 
 
 def kinds(*in_ci):
@@ -50,6 +52,14 @@ def test_a_loop_continues_from_the_end_of_a_pass_and_then_for_more_steps(tmp_pat
     alone(tmp_path, kind, "12")
     found, _ = on_orch(tmp_path, SCRIPT, kind, workers=1, options=["--resume"])
     assert without_rows(found) == pytest.approx(without_rows(reference(tmp_path / "plain", SCRIPT, kind)), abs=1e-5)
+
+
+def test_an_installed_loop_trains_although_every_worker_saves(tmp_path):
+    (site := tmp_path / "site-packages").mkdir()
+    shutil.copy(SCRIPT, site / "tool.py")
+    (command := tmp_path / "command.py").write_text(f"import sys\nsys.path.append({str(site)!r})\nimport tool\n")
+    found, _ = on_orch(tmp_path / "orch", command, "every_worker_saves", "6", options=["--min-workers", "2"])
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "every_worker_saves", "6"), abs=1e-5)
 
 
 def test_an_iterator_that_a_resume_cannot_restore_is_named(tmp_path):

@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -144,6 +145,22 @@ def second_iterator():
     batches, factors = for_ever(), itertools.cycle([1, 2, 3])
     for step in range(STEPS):
         compute(next(factors) * next(batches), step)
+
+
+def every_worker_saves():
+    batches = for_ever()
+    for step in range(STEPS):
+        compute(next(batches), step)
+        os.mkdir("saving")
+        time.sleep(0.05)  # a slow save
+        os.rmdir("saving")
+
+
+def limited_epochs():
+    for epoch in range(STEPS // 3):
+        for number, batch in zip(range(3), loader, strict=False):
+            compute(batch, 100 * epoch + number)
+        evaluate(epoch)
 
 
 def short_epochs():

@@ -58,8 +58,3 @@ class StepLoop:
             position.next_start = position.loader.order.batch(position.start).stop
         yield
         history.irregular = was_irregular
-
-    @property
-    def repeats_loop_end(self) -> bool:
-        """Whether a stop has ended the loop over batches, and a resumed job will run the code after that loop again."""
-        return self._batch_loop.was_stopped and self._position.in_epochs

@@ -1,0 +1,56 @@
+"""Turns for the workers of a host that write the same files after a step.
+
+Without a process group, ``not dist.is_initialized() or dist.get_rank() == 0`` is true on every worker. They would all
+save at the same moment, and code such as "remove the link if it exists, then create it" would fail on one of them.
+"""
+
+import fcntl
+import os
+import threading
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from orch_runtime.api.training import FileEvent, Operation, listening
+
+PATIENCE_S = 10.0  # the other worker may hang; if it is only slow, it keeps this lead
+POLL_S = 0.01
+
+
+class WriteTurns:
+    """A lock on the first path that the script changes, held until `release`. `folder` is the job's, if it has one."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._held: ExitStack | None = None
+
+    @contextmanager
+    def taken(self) -> Iterator[None]:
+        """Take turns within this context."""
+        with ExitStack() as stack:
+            stack.callback(self.release)
+            if self._folder is not None:
+                stack.enter_context(listening(self._wait))
+            yield
+
+    def release(self) -> None:
+        """End this worker's turn. Call this before waiting for other workers."""
+        held, self._held = self._held, None
+        if held is not None:
+            held.close()
+
+    def _wait(self, event: FileEvent) -> None:
+        is_harmless = event.operation in (Operation.READ, Operation.APPEND) or event.is_descriptor
+        if self._held is not None or is_harmless or threading.current_thread() != threading.main_thread():
+            return
+        assert self._folder is not None
+        self._held, deadline = ExitStack(), time.monotonic() + PATIENCE_S
+        with suppress(OSError):  # the disk is full, or has no locks
+            file = self._held.enter_context((self._folder / "write-turns.lock").open("ab"))
+            while time.monotonic() < deadline:
+                with suppress(BlockingIOError):
+                    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, zlib.crc32(os.fsencode(event.path)))
+                    return
+                time.sleep(POLL_S)
