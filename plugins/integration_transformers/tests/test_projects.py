@@ -107,7 +107,10 @@ def test_a_score_does_not_pass_on_without_its_weights_and_both_are_named_also_af
     assert torch.load(tmp_path / "out/best.pt")[:2] == [2, [4, 3, 2]]
     (warning,) = ended.summary["warnings"]
     assert "lacks the changes to best.score, best.weights, scores" in warning
-    assert warning in run_project(tmp_path, script, options="--resume", PADDING="100000").summary["warnings"]
+    weights = torch.load(tmp_path / "out/best.pt")[2]
+    resumed = run_project(tmp_path, script, options="--resume", PADDING="100000")
+    assert (resumed.code, resumed.summary["resumed_at"], resumed.summary["warnings"]) == (0, 8, [warning])
+    torch.testing.assert_close(torch.load(tmp_path / "out/best.pt")[2], weights)  # only w0 had these tensors
 
 
 def test_a_librarys_log_survives_its_deletion_and_gets_each_missed_steps_own_values(tmp_path):

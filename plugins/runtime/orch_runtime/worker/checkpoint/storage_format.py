@@ -12,6 +12,10 @@ A checkpoint counts only once it has a manifest. The first member writes the man
 Tensors that no optimizer changes are not in the safetensors file. They are in the store's pool, and a third file of the
 part refers to them: see :mod:`orch_runtime.checkpoints.tensor_pool`.
 
+Some objects may differ between members, even in the number of their tensors, as when only the main worker keeps the
+best weights. If the state has such objects, the first part has the tensors of all objects, and the manifest takes the
+description of the state from that part.
+
 In a worker with several processes, each writes its own pair of files, with its local shards of the member's tensors::
 
     NAME/part-0-of-3.save-7.rank-1.safetensors, NAME/part-0-of-3.save-7.rank-1.json
@@ -210,7 +214,9 @@ def part_of(
         prod(regions[like_of[key]].whole) * tensor.itemsize if key in like_of else tensor.nbytes
         for key, tensor in zip(keys, blob.tensors, strict=True)
     ]
-    mine = share(sizes, writers.index, writers.count)
+    header = snapshot.state.header
+    common = header["others_from"] if header.get("mine") else len(sizes)
+    mine = [*share(sizes[:common], writers.index, writers.count), *(() if writers.index else range(common, len(sizes)))]
     tensors = {keys[index]: blob.tensors[index] for index in mine}
     shards = []
     for shard, state in snapshot.shards.items():
@@ -311,6 +317,8 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
         "apart": part.apart,
         "spoilt": _non_finite_weight(part) or pooled.spoilt,
     }
+    if part.is_first and part.manifest["header"]["state"].get("mine"):
+        row["described"] = {key: part.manifest[key] for key in ("header", "tensors")}
     if part.state_digest is not None:
         row["state_digest"] = part.state_digest
     if part.others_digest is not None:
@@ -366,6 +374,7 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
             f"place, with --checkpoint s3://... or a folder that they share"
         )
     manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
+    manifest |= rows[0].pop("described", {})
     if any("references" in row for row in rows):
         manifest["format"] = manifests.POOLED_FORMAT
     by_rank = (
