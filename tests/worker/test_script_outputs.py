@@ -385,6 +385,21 @@ def test_an_end_that_has_moved_the_results_runs_again_only_at_a_resume_and_keeps
     assert torch.load("final/model.pt") == "trained"
 
 
+@pytest.mark.parametrize(("later", "expected"), [("", "1\n"), ("foreign\n", "1\nhalf\nforeign\n")])
+def test_a_resume_removes_the_row_of_a_stopped_epoch_unless_others_follow(job, later, expected):
+    with job.worker(is_adapted=False) as outputs:
+        job.train()
+        append("epochs", "1\n")
+        outputs.stop_epoch()
+        append("epochs", "half\n")
+        job.end()
+    append("epochs", later)
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.train()
+    assert (read("epochs"), len(job.warnings)) == (expected, bool(later))
+
+
 def test_logs_of_steps_that_run_again_are_named(job):
     for job.step in (9, 4):
         with job.worker():

@@ -147,7 +147,7 @@ class AdapterSession:
     @property
     def is_epoch_interrupted(self) -> bool:
         """Whether a stop has ended the loop over batches, and a resumed job will run the code after that loop."""
-        return self.is_stopped and not (self._position.is_exhausted and self._steps.history.irregular)
+        return self._batch_loop.was_stopped
 
     @property
     def epoch(self) -> int:

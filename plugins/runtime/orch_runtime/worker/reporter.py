@@ -88,6 +88,10 @@ class Reporter:
         self._bridge.tell(epoch=epoch)
         self._outputs.advance()
 
+    def epoch_stopped(self) -> None:
+        """Handle a stop that has ended a loop over batches, whose checkpoint precedes the code after that loop."""
+        self._outputs.stop_epoch()
+
     def finished(self, resumed_at: GlobalStep) -> None:
         """Handle the committed end of training: under plain Python, write the summary."""
         self._outputs.end_training()

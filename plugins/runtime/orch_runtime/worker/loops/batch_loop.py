@@ -142,6 +142,7 @@ class BatchLoop:
         self.in_inner = False
         self.inner_done = False  # the current batch's inner loop has ended
         self.had_gradient = False  # some pass of this worker has produced a gradient
+        self.was_stopped = False  # a stop has ended a loop, and its checkpoint precedes the code after that loop
         self._is_open = False
         self._is_reported = True  # the newest step's metrics
         self._has_several_loops = False  # some epoch has had more than one loop over batches
@@ -201,6 +202,9 @@ class BatchLoop:
         if not position.is_cursor_past_loop:
             cursor = position.cursor_at(position.next_start)
             steps.leave_batches(cursor, whole=position.is_exhausted, over=position.is_over)
+            self.was_stopped = steps.over == "stop" and not (position.is_exhausted and steps.history.irregular)
+            if self.was_stopped:
+                self.context.reporter.epoch_stopped()
         seed_all(after_seed(self.context.spec.seed, position.epoch, position.loops_begun), self.context.generator)
 
     def _begin_loop(self, loader: Loader) -> None:

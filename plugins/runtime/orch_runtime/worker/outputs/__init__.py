@@ -6,5 +6,6 @@ Every decision here rests on file operations that have happened (:mod:`.file_eve
 * :mod:`.repeated_setup` preserves what training has written while a set-up runs again.
 * :mod:`.setup_retry` starts a set-up once more if it refuses the job's own output, which :mod:`.hidden_paths` hides.
 * :mod:`.interrupted_block` decides whether code that a main worker did not complete may be repeated.
+* :mod:`.stopped_epoch` removes the rows of an epoch's end that a resumed job writes again.
 * :mod:`.differences` names the files that may still differ from those of an undisturbed script.
 """

@@ -36,15 +36,18 @@ def main_only_files(record: OutputRecord, use: Use) -> list[str]:
 
 
 def of_several_writers(record: OutputRecord) -> Iterator[str]:
-    """Yield warnings about files that a framework's script writes on several workers, which all see all samples."""
+    """Yield warnings about files that the script writes on several workers.
+
+    A script for orch's own API knows that it runs on each worker, so only a test of the process group is reported.
+    """
     writers = {path: _writers(record, path) for path in record.paths(Use.DIRECT)}
     shared = [path for path, slots in writers.items() if len(slots) > 1]
     if shared and (test := _group_test()):
         yield (
             f"several workers write {listed(shared)}. There is no process group, so a test like that in {test} is true "
-            f"on every worker: ask the framework for the main process, or use `orch torchrun`"
+            f"on every worker: ask the framework or `run.is_main`, or use `orch torchrun`"
         )
-    elif logs := [path for path in shared if Use.LOG in record.use_of(path)]:
+    elif record.is_adapted and (logs := [path for path in shared if Use.LOG in record.use_of(path)]):
         yield f"several workers write {listed(logs)}, so lines may be there twice: write only on the main process"
     copies = {
         one
@@ -54,7 +57,7 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
         if writers.get(twin) == [MAIN]
         for one in (path, twin)
     }
-    if copies:
+    if copies and record.is_adapted:
         yield (
             f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have each "
             f"sample several times: use only those of rank 0, or use `orch torchrun`"
@@ -68,7 +71,7 @@ def second_folders(record: OutputRecord, created: Collection[str]) -> list[str]:
     new = {path for path in used.intersection(created) if os.path.dirname(path) not in created and os.listdir(path)}
     parents = {*map(os.path.dirname, new)}
     earlier = {path for path in record.paths(Use.CREATED_IN_SETUP | Use.FOLDER) if os.path.dirname(path) in parents}
-    return sorted(new | (earlier & used)) if earlier - new else []
+    return sorted(new | ((earlier - new) & used or earlier)) if earlier - new else []
 
 
 def _writers(record: OutputRecord, path: str) -> list[str]:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntFlag, auto
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from orch_core.contracts.ids import MAIN
 
@@ -44,6 +44,14 @@ class Use(IntFlag):
     REWRITTEN = auto()  # a log that training itself begins anew from time to time
 
 
+class Provisional(NamedTuple):
+    """The last bytes of a file, from `start` on, which the end of an epoch has appended at a stop after `step`."""
+
+    step: int
+    start: int
+    checksum: int | None
+
+
 class OutputRecord:
     """One process's copy of the record.
 
@@ -53,6 +61,7 @@ class OutputRecord:
         began_at: The Unix time at which the first of the recorded runs started.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether a framework's adapter runs the script.
+        provisional: The rows that a resumed job will write again, by file.
         warnings: The warnings about files, as an ordered set.
     """
 
@@ -62,6 +71,7 @@ class OutputRecord:
         self.uses: dict[str, dict[str, Use]] = {}
         self.barriers: dict[str, int] = {}
         self.began_at, self.trained_at, self.is_adapted = started_at, math.inf, False
+        self.provisional: dict[str, Provisional] = {}
         self.warnings: dict[str, None] = {}
         self._pauses: dict[tuple[str, str, float], float] = {}  # the end of each, by slot, folder and beginning
         self._read_bytes: dict[str, int] = defaultdict(int)
@@ -102,6 +112,9 @@ class OutputRecord:
         """Record that this process has ended its set-up."""
         if self.slot == MAIN or any(slot == self.slot for slot, _, _ in self._pauses):
             self._write({"trains": time.time(), "is_adapted": self.is_adapted})
+
+    def add_provisional(self, path: str, rows: Provisional | None) -> None:
+        self._write({"provisional": path.removeprefix(f"{self.root}/"), "rows": rows})
 
     def add_warning(self, text: str) -> None:
         if text not in self.warnings and len(self.warnings) < WARNINGS_KEPT:
@@ -170,6 +183,10 @@ class OutputRecord:
                 self.is_adapted |= is_adapted
             case {"pause": folder, "since": since}:
                 self._pauses.setdefault((slot, os.path.join(self.root, folder).rstrip("/"), since), math.inf)
+            case {"provisional": path, "rows": None}:
+                self.provisional.pop(os.path.join(self.root, path), None)
+            case {"provisional": path, "rows": rows}:
+                self.provisional[os.path.join(self.root, path)] = Provisional(*rows)
             case {"warning": text}:
                 self.warnings[text] = None
             case {"path": _}:

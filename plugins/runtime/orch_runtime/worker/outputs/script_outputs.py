@@ -23,6 +23,7 @@ from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, folders_above, is_within
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
+from orch_runtime.worker.outputs.stopped_epoch import StoppedEpoch
 from orch_runtime.worker.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
@@ -41,7 +42,6 @@ class ScriptPosition:
     has_reached_loops: Callable[[], bool]
     is_fast_forwarding: Callable[[], bool]
     is_training: Callable[[], bool]
-    runs_again: Callable[[], bool] = bool  # whether a resumed job will repeat the present code
 
 
 class ScriptOutputs:
@@ -64,7 +64,7 @@ class ScriptOutputs:
     ) -> None:
         self._setting, self._position, self._report, self._restart = setting, position, warn, restart
         self.may_be_adapted = False
-        self._is_watching = self._has_main_gap = False
+        self._is_watching = self._has_main_gap = self._is_in_stopped_epoch = False
         self._manner = Use.DIRECT | Use.UNWATCHED  # of the script thread's writes
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
@@ -105,6 +105,7 @@ class ScriptOutputs:
         record.refresh()
         self._earlier = {path: uses[name] for path, uses in record.uses.items() if name in uses}
         self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
+        self._stopped = StoppedEpoch(record, self._writers, self._warn)
         self._keeper.adopt(from_all=False)
         self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
         self._setup.put_back()
@@ -130,6 +131,7 @@ class ScriptOutputs:
         if self._is_in_setup:
             self._setup.end()
         else:
+            self._leave_stopped_epoch()
             self._flush()
             if self._block is not None:
                 self._block.end()
@@ -219,8 +221,20 @@ class ScriptOutputs:
                 if self._block is not None and self._position.step() in CHECKED_STEPS:
                     self._report_writers()
 
+    def stop_epoch(self) -> None:
+        """Note that a stop has ended the loop over batches, and that a resumed job will run what follows it again."""
+        self._flush()
+        self._is_in_stopped_epoch = self._is_watching
+
+    def _leave_stopped_epoch(self) -> None:
+        if self._is_in_stopped_epoch:
+            self._flush()
+            self._is_in_stopped_epoch = False
+            self._stopped.close(self._position.step())
+
     @unobserved()
     def end_training(self) -> None:
+        self._leave_stopped_epoch()
         if self._is_watching and self._is_in_setup:
             self._end_setup()
         if self._is_watching and self._block is not None and self._block.present is None:
@@ -279,6 +293,7 @@ class ScriptOutputs:
             return
         for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
             self._report(text)
+        self._stopped.remove_rows(self._position.step())
         step, logs = self._position.step(), self._record.paths(Use.DIRECT | Use.LOG)
         if self._block.logged_at > step and logs:
             self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
@@ -332,6 +347,8 @@ class ScriptOutputs:
             if any(Use.MOVED_AT_END in self._earlier.get(one, Use.NONE) for one in (path, *folders_above(path))):
                 self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
             return
+        if operation is Operation.APPEND and self._is_in_stopped_epoch and not event.is_descriptor:
+            self._stopped.note(path, size_of(path))
         use = Use.WRITTEN if os.path.lexists(path) else Use.WRITTEN | Use.CREATED
         if operation is Operation.TRUNCATE and size_of(path):
             if earlier & (Use.HELD | Use.LOG) and not (is_end or Use.REWRITTEN in earlier):
@@ -351,8 +368,6 @@ class ScriptOutputs:
         self._note(path, use | manner | (Use.LOG if operation is Operation.APPEND else Use.NONE))
 
     def _note(self, path: str, use: Use) -> None:
-        if Use.LOG in use and self._position.runs_again():
-            self._warn(f"a resumed job runs the end of the stopped epoch again, so {shown(path)} gets its lines twice")
         if self._block is not None and Use.UNWATCHED in use:
             if Use.LOG in use:
                 self._block.note_log(self._position.step())
@@ -364,14 +379,16 @@ class ScriptOutputs:
         if self._is_watching and not self._is_in_setup and self._writers:
             with unobserved():
                 self._writers.find()
+                sizes = self._writers.sizes
                 for path in self._writers.flush():
+                    if self._is_in_stopped_epoch:
+                        self._stopped.note(path, sizes[path])
                     self._note(path, Use.WRITTEN | Use.LOG | Use.HELD | self._manner)
 
     def _report_writers(self) -> None:
-        if self._record.is_adapted:
-            self._record.refresh()
-            for text in differences.of_several_writers(self._record):
-                self._warn(text)
+        self._record.refresh()
+        for text in differences.of_several_writers(self._record):
+            self._warn(text)
 
     def _report_second_folders(self) -> None:
         if self._is_later_main and (folders := differences.second_folders(self._record, self._setup.created)):

@@ -1,0 +1,56 @@
+"""The files of an epoch's end that has run at a stop, and that the resumed job runs again for the whole epoch.
+
+A script for orch's own API leaves its loops normally at a stop. The rows that it then appends describe half an epoch,
+so the resumed job removes them, unless anything else has been written to the file since.
+"""
+
+import os
+import sys
+import zlib
+from collections.abc import Callable
+
+from orch_runtime.local.kept_files import shown
+from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
+from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional
+
+REMOVED_BYTES = 1 << 20  # at most, from one file
+
+
+class StoppedEpoch:
+    """One worker's handling of what the end of a stopped epoch writes."""
+
+    def __init__(self, record: OutputRecord, writers: OpenWriters, warn: Callable[[str], None]) -> None:
+        self._record, self._writers, self._warn = record, writers, warn
+        self._sizes: dict[str, int] = {}  # before the epoch's end
+
+    def note(self, path: str, size: int) -> None:
+        """Note that the epoch's end appends to a file of `size` bytes."""
+        self._sizes.setdefault(path, size)
+
+    def close(self, step: int) -> None:
+        """Record what has been noted, now that the epoch's end is over."""
+        while self._sizes:
+            path, start = self._sizes.popitem()
+            self._record.add_provisional(path, Provisional(step, start, _checksum(path, start)))
+
+    def remove_rows(self, step: int) -> None:
+        """Remove the rows of the stopped run from their files, in a job that continues at `step`."""
+        for path, rows in [*self._record.provisional.items()]:
+            if not os.path.isfile(path):
+                continue
+            self._record.add_provisional(path, None)
+            if rows.step != step or rows.checksum is None or rows.checksum != _checksum(path, rows.start):
+                self._warn(f"the end of the stopped epoch runs again, so {shown(path)} may have its lines twice")
+                continue
+            with self._writers.rewritten([path]) as in_use:
+                os.truncate(path, rows.start) if rows.start or in_use else os.unlink(path)
+            print(f"orch: the end of the stopped epoch runs again, so its lines leave {shown(path)}", file=sys.stderr)
+
+
+def _checksum(path: str, start: int) -> int | None:
+    """Return the checksum of a file from `start` to its end, or None if that is too long or no file."""
+    if not os.path.isfile(path) or not 0 <= size_of(path) - start <= REMOVED_BYTES:
+        return None
+    with open(path, "rb") as file:
+        file.seek(start)
+        return zlib.crc32(file.read())
