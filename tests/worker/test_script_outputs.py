@@ -400,6 +400,19 @@ def test_a_resume_removes_the_row_of_a_stopped_epoch_unless_others_follow(job, l
     assert (read("epochs"), len(job.warnings)) == (expected, bool(later))
 
 
+@pytest.mark.parametrize("is_made_in_setup", [False, True])
+def test_a_second_output_folder_is_named(job, is_made_in_setup):
+    folders = ["runs/20200101-0000", time.strftime("runs/%Y%m%d-%H%M", time.localtime(time.time() + 120))]
+    for folder in folders:
+        with job.worker():
+            if is_made_in_setup:
+                os.makedirs(folder)
+            job.train()
+            os.makedirs(f"{folder}/step-1")
+            torch.save(1, f"{folder}/step-1/model.pt")
+    assert [text.endswith(", ".join(folders)) for text in job.warnings] == [True]
+
+
 def test_logs_of_steps_that_run_again_are_named(job):
     for job.step in (9, 4):
         with job.worker():

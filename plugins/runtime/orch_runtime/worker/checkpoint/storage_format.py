@@ -13,8 +13,8 @@ Tensors that no optimizer changes are not in the safetensors file. They are in t
 part refers to them: see :mod:`orch_runtime.checkpoints.tensor_pool`.
 
 Some objects may differ between members, even in the number of their tensors, as when only the main worker keeps the
-best weights. If the state has such objects, the first part has the tensors of all objects, and the manifest takes the
-description of the state from that part.
+best weights. If the state has such objects, the main worker's part has the tensors of all objects, and the manifest
+takes the description of the state from that part.
 
 In a worker with several processes, each writes its own pair of files, with its local shards of the member's tensors::
 
@@ -43,7 +43,7 @@ from torch import Tensor
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import Shard, Step
+from orch_core.contracts.ids import MAIN, Shard, Step
 from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.starts import ORIGINS_KEPT
@@ -216,7 +216,8 @@ def part_of(
     ]
     header = snapshot.state.header
     common = header["others_from"] if header.get("mine") else len(sizes)
-    mine = [*share(sizes[:common], writers.index, writers.count), *(() if writers.index else range(common, len(sizes)))]
+    mine = [*share(sizes[:common], writers.index, writers.count)]
+    mine += range(common, len(sizes)) if _has_objects(writers) else ()
     tensors = {keys[index]: blob.tensors[index] for index in mine}
     shards = []
     for shard, state in snapshot.shards.items():
@@ -245,6 +246,12 @@ def part_of(
     pooled = [keys[index] for index in chosen if keys[index] in part.tensors and blob.tensors[index].numel()]
     part = replace(part, alignment=snapshot.alignment)
     return replace(part, ready=ready, pooled=pooled, pooled_size=sum(sizes[index] for index in chosen)), sum(sizes)
+
+
+def _has_objects(writers: Writers) -> bool:
+    """Return whether this part has the objects that may differ: it is the main worker's, or else the first."""
+    slots = [worker.partition(".")[0] for worker in writers.workers[: writers.count]]
+    return writers.index == (slots.index(MAIN) if MAIN in slots else 0)
 
 
 def _of_process(part: Part, layout: LocalLayout, like: Mapping[str, str]) -> Part:
@@ -317,7 +324,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
         "apart": part.apart,
         "spoilt": _non_finite_weight(part) or pooled.spoilt,
     }
-    if part.is_first and part.manifest["header"]["state"].get("mine"):
+    if _has_objects(part.writers) and not part.rank and part.manifest["header"]["state"].get("mine"):
         row["described"] = {key: part.manifest[key] for key in ("header", "tensors")}
     if part.state_digest is not None:
         row["state_digest"] = part.state_digest
@@ -374,7 +381,8 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
             f"place, with --checkpoint s3://... or a folder that they share"
         )
     manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
-    manifest |= rows[0].pop("described", {})
+    for row in rows:
+        manifest |= row.pop("described", {})
     if any("references" in row for row in rows):
         manifest["format"] = manifests.POOLED_FORMAT
     by_rank = (

@@ -4,6 +4,7 @@ import linecache
 import os
 import re
 import sys
+import time
 from collections.abc import Collection, Iterable, Iterator
 
 from orch_core.contracts.ids import MAIN
@@ -12,7 +13,8 @@ from orch_runtime.local.own_code import is_installed_file, is_orch_module
 from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
-NAMED = 8  # paths in a message
+NAMED, NAMED_LENGTH = 8, 300  # the paths in a message, and their characters
+SETUP_MINUTES = 10
 OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 
@@ -20,7 +22,9 @@ GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 def listed(paths: Iterable[str]) -> str:
     """Return paths for a message. Of many paths, those that share a folder are replaced by it."""
     names = sorted({*map(shown, paths)})
-    while len(names) > NAMED and (depth := max(name.strip("/").count("/") for name in names)):
+    while len(names) > NAMED or (len(names) > 2 and sum(map(len, names)) > NAMED_LENGTH):
+        if not (depth := max(name.strip("/").count("/") for name in names)):
+            break
         names = sorted({os.path.dirname(name) if name.strip("/").count("/") == depth else name for name in names})
     return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
@@ -42,9 +46,11 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
     """
     writers = {path: _writers(record, path) for path in record.paths(Use.DIRECT)}
     shared = [path for path, slots in writers.items() if len(slots) > 1]
-    if shared and (test := _group_test()):
+    of_others = [path for path, slots in writers.items() if slots != [MAIN] and record.is_adapted]
+    if (shared or of_others) and (test := _group_test()):
         yield (
-            f"several workers write {listed(shared)}. There is no process group, so a test like that in {test} is true "
+            f"workers besides the main one write {listed(shared or of_others)}. "
+            f"There is no process group, so a test like that in {test} is true "
             f"on every worker: ask the framework or `run.is_main`, or use `orch torchrun`"
         )
     elif record.is_adapted and (logs := [path for path in shared if Use.LOG in record.use_of(path)]):
@@ -64,13 +70,25 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
         )
 
 
-def second_folders(record: OutputRecord, created: Collection[str]) -> list[str]:
-    """Return the folders that a later set-up has `created` and training has used, and their earlier neighbours."""
+def second_folders(
+    record: OutputRecord, created: set[str], earlier_paths: Collection[str], began_at: float
+) -> list[str]:
+    """Return the output folders that a later main worker has chosen anew, and their earlier neighbours.
+
+    Its set-up has `created` them, or their names have the time of that set-up, which has begun at `began_at`.
+    """
+    minutes = (time.localtime(began_at + 60 * later) for later in range(SETUP_MINUTES))
+    clock = re.compile("|".join(rf"{one.tm_hour:02}[-_:.h]?{one.tm_min:02}" for one in minutes))
+    made = [path for path in record.paths(Use.CREATED, MAIN) if os.path.isdir(path)]
+    dated = {path for path in made if re.search(r"20\d\d[-_]?[01]\d[-_]?[0-3]\d", shown(path))}
+    created = created | {path for path in dated.difference(earlier_paths) if clock.search(os.path.basename(path))}
     written = [path for path in record.paths(Use.WRITTEN) if not is_of_tool(record, path)]
     used = {folder for path in written for folder in folders_above(path)} | {*record.paths(Use.DECLARED)}
     new = {path for path in used.intersection(created) if os.path.dirname(path) not in created and os.listdir(path)}
     parents = {*map(os.path.dirname, new)}
-    earlier = {path for path in record.paths(Use.CREATED_IN_SETUP | Use.FOLDER) if os.path.dirname(path) in parents}
+    earlier = {
+        path for path in (*record.paths(Use.CREATED_IN_SETUP | Use.FOLDER), *dated) if os.path.dirname(path) in parents
+    }
     return sorted(new | ((earlier - new) & used or earlier)) if earlier - new else []
 
 

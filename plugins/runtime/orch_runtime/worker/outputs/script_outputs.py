@@ -112,7 +112,7 @@ class ScriptOutputs:
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
             record.add_pause("/", self._setup.began_at)
-            self._is_later_main, self._has_main_gap = bool(self._earlier), incarnation > 1
+            self._has_main_gap = incarnation > 1
             self._block = InterruptedBlock(
                 folder / "block", run, self._keeper, self._writers, self._warn, first_run=record.began_at
             )
@@ -391,7 +391,11 @@ class ScriptOutputs:
             self._warn(text)
 
     def _report_second_folders(self) -> None:
-        if self._is_later_main and (folders := differences.second_folders(self._record, self._setup.created)):
+        if self._earlier and (
+            folders := differences.second_folders(
+                self._record, self._setup.created, self._earlier, self._setup.began_at
+            )
+        ):
             self._warn(
                 f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
             )
