@@ -4,6 +4,7 @@ import csv
 import functools
 import importlib
 import os
+from contextlib import suppress
 from typing import Any
 
 import orch_adapters
@@ -65,8 +66,8 @@ def _continue_file(writer: Any) -> None:
     def prepare(self: Any) -> None:
         if not orch_adapters.continues_experiment():
             delete(self)
-        elif self._fs.isfile(self.metrics_file_path):
-            with self._fs.open(self.metrics_file_path, "r", newline="") as file:
+        else:  # a set-up from which the job's files are hidden can still open them
+            with suppress(FileNotFoundError), self._fs.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
 
     PATCH.set(writer, "_check_log_dir_exists", prepare)

@@ -59,6 +59,7 @@ class Site:
         in_training: Whether it certainly belongs to the training loop or to one of its hooks.
         hook_of: The name of the class in whose hook it is, or "".
         decorates: The name of that hook, if the site is its decorator.
+        follows_training: Whether it comes after the training, in a function that is running.
     """
 
     file: str
@@ -69,6 +70,7 @@ class Site:
     in_training: bool
     hook_of: str
     decorates: str = ""
+    follows_training: bool = False
 
     def __str__(self) -> str:
         return f"{self.name}:{self.lines.start}"
@@ -105,6 +107,7 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int]) 
         lines = range(node.lineno, max(node.lineno + 1, *(lines_of(part).stop for part in header(node))))
         owner = next((one.name for one in reversed(outer) if is_hook and isinstance(one, ast.ClassDef)), "")
         site = Site(file, short, lines, bool(asked & WATCHED), _by_itself(node, outer[-1]), in_loop or is_hook, owner)
+        site = replace(site, follows_training=line is not None and not in_loop)
         if owner and isinstance(node, ast.FunctionDef) and node.args.args:
             site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
         if site.is_watched and site.statement is not None:

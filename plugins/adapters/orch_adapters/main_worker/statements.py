@@ -343,7 +343,7 @@ class MainStatements:
                 f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
                 f"writes {files} and the like: they may be incomplete up to step {step}"
             )
-        unwatched = [site for site in self.sites if not site.is_watched]
+        unwatched = [site for site in self.sites if not (site.is_watched or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
         certain = [str(site) for site in unwatched if site.in_training]
         for due in [one for one in received["due"] if self._journal.is_missing(Duty(*one["duty"]))]:
