@@ -15,7 +15,8 @@ import torch
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local.kept_files import KeptFiles
-from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs, ScriptPosition
+from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
+from orch_runtime.worker.outputs.training_writes import ScriptPosition
 
 
 class Restarted(BaseException):

@@ -34,7 +34,8 @@ from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
-from orch_runtime.worker.outputs.script_outputs import ScriptOutputs, ScriptPosition
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
+from orch_runtime.worker.outputs.training_writes import ScriptPosition
 from orch_runtime.worker.reporter import Reporter
 from orch_runtime.worker.seeds import seed_all
 from orch_runtime.worker.settings import WorkerSettings

@@ -3,6 +3,7 @@
 Every decision here rests on file operations that have happened (:mod:`.file_events`) and on the job's record of them
 (:mod:`.output_record`), never on the script's text. :mod:`.script_outputs` connects the parts:
 
+* :mod:`.training_writes` records what training writes.
 * :mod:`.repeated_setup` preserves what training has written while a set-up runs again.
 * :mod:`.setup_retry` starts a set-up once more if it refuses the job's own output, which :mod:`.hidden_paths` hides.
 * :mod:`.interrupted_block` decides whether code that a main worker did not complete may be repeated.

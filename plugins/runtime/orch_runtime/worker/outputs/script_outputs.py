@@ -7,23 +7,22 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
-from orch_runtime.local.kept_files import Clash, KeptFiles, is_text, link_folder, outputs_folder, shown
+from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, InterruptedBlock
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, folders_above, is_within
+from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
-from orch_runtime.worker.outputs.stopped_epoch import StoppedEpoch
+from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
@@ -32,16 +31,6 @@ CHECKED_STEPS = (100, 10_000)  # at which the main worker looks for other writer
 
 class IncompleteEnd(OrchError):
     """The error of a job whose main worker has died in the script's end, which cannot safely run again."""
-
-
-@dataclass(frozen=True, slots=True)
-class ScriptPosition:
-    """The queries by which the watch learns where the script is."""
-
-    step: Callable[[], int]
-    has_reached_loops: Callable[[], bool]
-    is_fast_forwarding: Callable[[], bool]
-    is_training: Callable[[], bool]
 
 
 class ScriptOutputs:
@@ -64,12 +53,10 @@ class ScriptOutputs:
     ) -> None:
         self._setting, self._position, self._report, self._restart = setting, position, warn, restart
         self.may_be_adapted = False
-        self._is_watching = self._has_main_gap = self._is_in_stopped_epoch = False
-        self._manner = Use.DIRECT | Use.UNWATCHED  # of the script thread's writes
+        self._is_watching = self._has_main_gap = False
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
         self._writers = OpenWriters()
-        self._earlier: dict[str, Use] = {}  # the uses by this slot's earlier processes that are still to be handled
 
     @contextmanager
     def watched(self) -> Iterator[None]:
@@ -103,9 +90,7 @@ class ScriptOutputs:
         self._record = record = OutputRecord(folder, name, run, resumes=bool(spec.resume))
         record.forget_other_runs()
         record.refresh()
-        self._earlier = {path: uses[name] for path, uses in record.uses.items() if name in uses}
         self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
-        self._stopped = StoppedEpoch(record, self._writers, self._warn)
         self._keeper.adopt(from_all=False)
         self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
         self._setup.put_back()
@@ -121,6 +106,7 @@ class ScriptOutputs:
                     f"training is complete, but the main worker has died in the code after it. orch does not run that "
                     f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
                 )
+        self._training = TrainingWrites(record, self._keeper, self._writers, self._block, self._position, self._warn)
         self._retry = SetupRetry(folder / f"retry-{name}", f"{run} {setting.generation}")
         if self._retry.remedy is Remedy.HIDE_OUTPUT:
             self._setup.hide(self._setup.hideable(self._retry.error))
@@ -131,8 +117,8 @@ class ScriptOutputs:
         if self._is_in_setup:
             self._setup.end()
         else:
-            self._leave_stopped_epoch()
             self._flush()
+            self._training.stopped_epoch.close(self._position.step())
             if self._block is not None:
                 self._block.end()
                 self._report_second_folders()
@@ -224,20 +210,18 @@ class ScriptOutputs:
     def stop_epoch(self) -> None:
         """Note that a stop has ended the loop over batches, and that a resumed job will run what follows it again."""
         self._flush()
-        self._is_in_stopped_epoch = self._is_watching
-
-    def _leave_stopped_epoch(self) -> None:
-        if self._is_in_stopped_epoch:
-            self._flush()
-            self._is_in_stopped_epoch = False
-            self._stopped.close(self._position.step())
+        if self._is_watching:
+            self._training.stopped_epoch.is_running = True
 
     @unobserved()
     def end_training(self) -> None:
-        self._leave_stopped_epoch()
-        if self._is_watching and self._is_in_setup:
+        if not self._is_watching:
+            return
+        if self._is_in_setup:
             self._end_setup()
-        if self._is_watching and self._block is not None and self._block.present is None:
+        self._flush()
+        self._training.stopped_epoch.close(self._position.step())
+        if self._block is not None and self._block.present is None:
             self._keeper.adopt(from_all=True)  # from a new worker that is still in its set-up
             self._setup.put_back()
             self.begin_block(END)
@@ -245,13 +229,17 @@ class ScriptOutputs:
     @contextmanager
     def for_job(self, *, on_all_workers: bool = False) -> Iterator[None]:
         """Run code that orch completes itself after a failure: on one worker, or `on_all_workers` like a report."""
+        if not self._is_watching:
+            yield
+            return
         self._flush()
-        before, self._manner = self._manner, self._manner & (Use.DIRECT if on_all_workers else Use.NONE)
+        before = self._training.manner
+        self._training.manner &= Use.DIRECT if on_all_workers else Use.NONE
         try:
             yield
         finally:
             self._flush()
-            self._manner = before
+            self._training.manner = before
 
     @unobserved()
     def begin_block(self, name: str) -> None:
@@ -286,14 +274,12 @@ class ScriptOutputs:
         self._retry.succeed()
         self._record.add_training()
         self._is_in_setup = False
-        for path in self._writers.sizes:
-            if os.path.isfile(path) and not is_text(path):  # a compressor may keep all that training writes
-                self._record.add(path, Use.WRITTEN | Use.HELD)
+        self._training.begin()
         if self._block is None:
             return
         for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
             self._report(text)
-        self._stopped.remove_rows(self._position.step())
+        self._training.stopped_epoch.remove_rows(self._position.step())
         step, logs = self._position.step(), self._record.paths(Use.DIRECT | Use.LOG)
         if self._block.logged_at > step and logs:
             self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
@@ -323,14 +309,11 @@ class ScriptOutputs:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
-            if event.operation is Operation.READ and path in self._earlier:  # a rewrite will keep what it needs
-                self._earlier[path] &= ~(Use.HELD | Use.LOG)
-            elif event.operation is not Operation.READ:
-                self._observe_training(event, self._manner if is_script and not event.is_descriptor else Use.NONE)
+            self._training.observe(event, is_script=is_script)
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
-        if event.operation in OPENS and path in self._earlier:
-            self._earlier[path] &= ~(Use.HELD | Use.LOG)
+        if event.operation in OPENS:
+            self._training.note_open(path)
 
     def _protect_checkpoint(self, path: str) -> None:
         """Keep the set-up from deleting orch's checkpoints, which other workers may be reading."""
@@ -340,50 +323,9 @@ class ScriptOutputs:
                 f"the script's set-up cannot run again, because {text}: choose another --checkpoint"
             )
 
-    def _observe_training(self, event: FileEvent, manner: Use) -> None:
-        path, operation, is_end = event.path, event.operation, not self._position.is_training()
-        earlier = self._earlier.get(path, Use.NONE)
-        if operation is Operation.REMOVE:
-            if any(Use.MOVED_AT_END in self._earlier.get(one, Use.NONE) for one in (path, *folders_above(path))):
-                self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
-            return
-        if operation is Operation.APPEND and self._is_in_stopped_epoch and not event.is_descriptor:
-            self._stopped.note(path, size_of(path))
-        use = Use.WRITTEN if os.path.lexists(path) else Use.WRITTEN | Use.CREATED
-        if operation is Operation.TRUNCATE and size_of(path):
-            if earlier & (Use.HELD | Use.LOG) and not (is_end or Use.REWRITTEN in earlier):
-                self._keeper.keep(path, Clash.KEEP_BESIDE, copies=True)  # each process begins it at its first step
-            elif Use.LOG in self._record.use_of(path):
-                use |= Use.REWRITTEN
-        if operation is Operation.MAKE_FOLDER:
-            if not is_within(self._record.root, path):
-                self._record.add(path, use if Use.CREATED in use else Use.FOLDER)
-            return
-        if is_end and event.source and self._record.use_of(event.source) & (Use.FOLDER | Use.WRITTEN):
-            use |= Use.MOVED_AT_END
-        if is_end and operation is Operation.APPEND and not event.is_descriptor:
-            use |= Use.APPENDED_AT_END
-            if Use.APPENDED_AT_END in earlier and self._block and self._block.earlier.step != self._position.step():
-                self._warn(f"{shown(path)} also has the lines that the script's end appended when the job was stopped")
-        self._note(path, use | manner | (Use.LOG if operation is Operation.APPEND else Use.NONE))
-
-    def _note(self, path: str, use: Use) -> None:
-        if self._block is not None and Use.UNWATCHED in use:
-            if Use.LOG in use:
-                self._block.note_log(self._position.step())
-            if self._block.present is not None:
-                use &= ~Use.UNWATCHED
-        self._record.add(path, use)
-
     def _flush(self) -> None:
-        if self._is_watching and not self._is_in_setup and self._writers:
-            with unobserved():
-                self._writers.find()
-                sizes = self._writers.sizes
-                for path in self._writers.flush():
-                    if self._is_in_stopped_epoch:
-                        self._stopped.note(path, sizes[path])
-                    self._note(path, Use.WRITTEN | Use.LOG | Use.HELD | self._manner)
+        if self._is_watching and not self._is_in_setup:
+            self._training.flush()
 
     def _report_writers(self) -> None:
         self._record.refresh()
@@ -391,11 +333,8 @@ class ScriptOutputs:
             self._warn(text)
 
     def _report_second_folders(self) -> None:
-        if self._earlier and (
-            folders := differences.second_folders(
-                self._record, self._setup.created, self._earlier, self._setup.began_at
-            )
-        ):
+        earlier, setup = self._training.earlier, self._setup
+        if earlier and (folders := differences.second_folders(self._record, setup.created, earlier, setup.began_at)):
             self._warn(
                 f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
             )

@@ -22,13 +22,16 @@ class StoppedEpoch:
     def __init__(self, record: OutputRecord, writers: OpenWriters, warn: Callable[[str], None]) -> None:
         self._record, self._writers, self._warn = record, writers, warn
         self._sizes: dict[str, int] = {}  # before the epoch's end
+        self.is_running = False
 
     def note(self, path: str, size: int) -> None:
-        """Note that the epoch's end appends to a file of `size` bytes."""
-        self._sizes.setdefault(path, size)
+        """Note that the script appends to a file of `size` bytes."""
+        if self.is_running:
+            self._sizes.setdefault(path, size)
 
     def close(self, step: int) -> None:
         """Record what has been noted, now that the epoch's end is over."""
+        self.is_running = False
         while self._sizes:
             path, start = self._sizes.popitem()
             self._record.add_provisional(path, Provisional(step, start, _checksum(path, start)))

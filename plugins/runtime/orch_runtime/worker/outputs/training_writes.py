@@ -1,0 +1,118 @@
+"""The recording of what one process writes during and after training."""
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from orch_runtime.local.kept_files import Clash, is_text, shown
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
+from orch_runtime.worker.outputs.file_keeper import FileKeeper
+from orch_runtime.worker.outputs.interrupted_block import InterruptedBlock
+from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
+from orch_runtime.worker.outputs.stopped_epoch import StoppedEpoch
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptPosition:
+    """The queries that tell where the script is."""
+
+    step: Callable[[], int]
+    has_reached_loops: Callable[[], bool]
+    is_fast_forwarding: Callable[[], bool]
+    is_training: Callable[[], bool]
+
+
+class TrainingWrites:
+    """The observer of one process's file operations after its set-up. Only the main worker has a `block`.
+
+    Attributes:
+        earlier: How the slot's earlier processes have used each path.
+        manner: The flags that the script thread's writes get at present.
+    """
+
+    def __init__(
+        self,
+        record: OutputRecord,
+        keeper: FileKeeper,
+        writers: OpenWriters,
+        block: InterruptedBlock | None,
+        position: ScriptPosition,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._record, self._keeper, self._writers, self._block = record, keeper, writers, block
+        self._position, self._warn = position, warn
+        self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
+        self.manner = Use.DIRECT | Use.UNWATCHED
+        self.stopped_epoch = StoppedEpoch(record, writers, warn)
+        self._unopened_logs = {
+            path for path, use in self.earlier.items() if use & (Use.HELD | Use.LOG) and Use.REWRITTEN not in use
+        }
+
+    def begin(self) -> None:
+        """Count the open binary files as training's, because a compressor may keep all that training writes."""
+        for path in self._writers.sizes:
+            if os.path.isfile(path) and not is_text(path):
+                self._record.add(path, Use.WRITTEN | Use.HELD)
+
+    def note_open(self, path: str) -> None:
+        """Note that this process knows of a file, so that it does not lose an earlier log by truncating it."""
+        self._unopened_logs.discard(path)
+
+    def observe(self, event: FileEvent, *, is_script: bool) -> None:
+        path = event.path
+        match event.operation:
+            case Operation.READ:
+                self.note_open(path)
+            case Operation.REMOVE:
+                if any(Use.MOVED_AT_END in self.earlier.get(one, Use.NONE) for one in (path, *folders_above(path))):
+                    self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
+            case Operation.MAKE_FOLDER:
+                if not is_within(self._record.root, path):
+                    self._record.add(path, Use.FOLDER if os.path.lexists(path) else Use.WRITTEN | Use.CREATED)
+            case _:
+                use = self._in_training(event) if self._position.is_training() else self._at_end(event)
+                use |= Use.NONE if os.path.lexists(path) else Use.CREATED
+                use |= Use.LOG if event.operation is Operation.APPEND else Use.NONE
+                self._add(path, use | (self.manner if is_script and not event.is_descriptor else Use.NONE))
+
+    def flush(self) -> None:
+        """Flush the files that stay open, and record those that have grown."""
+        if self._writers:
+            with unobserved():
+                self._writers.find()
+                sizes = self._writers.sizes
+                for path in self._writers.flush():
+                    self.stopped_epoch.note(path, sizes[path])
+                    self._add(path, Use.LOG | Use.HELD | self.manner)
+
+    def _in_training(self, event: FileEvent) -> Use:
+        path = event.path
+        if event.operation is Operation.APPEND and not event.is_descriptor:
+            self.stopped_epoch.note(path, size_of(path))
+        elif event.operation is Operation.TRUNCATE and size_of(path):
+            if path in self._unopened_logs:  # each process begins it at its first step
+                self._keeper.keep(path, Clash.KEEP_BESIDE, copies=True)
+            elif Use.LOG in self._record.use_of(path):
+                return Use.REWRITTEN
+        return Use.NONE
+
+    def _at_end(self, event: FileEvent) -> Use:
+        if event.source and self._record.use_of(event.source) & (Use.FOLDER | Use.WRITTEN):
+            return Use.MOVED_AT_END
+        if event.operation is not Operation.APPEND or event.is_descriptor:
+            return Use.NONE
+        has_trained_on = self._block is not None and self._block.earlier.step != self._position.step()
+        if has_trained_on and Use.APPENDED_AT_END in self.earlier.get(event.path, Use.NONE):
+            self._warn(
+                f"{shown(event.path)} also has the lines that the script's end appended when the job was stopped"
+            )
+        return Use.APPENDED_AT_END
+
+    def _add(self, path: str, use: Use) -> None:
+        if self._block is not None and Use.UNWATCHED in use:
+            if Use.LOG in use:
+                self._block.note_log(self._position.step())
+            if self._block.present is not None:
+                use &= ~Use.UNWATCHED
+        self._record.add(path, use | Use.WRITTEN)
