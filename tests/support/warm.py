@@ -54,7 +54,7 @@ STARTS_PROCESSES = "TEST_STARTS_PROCESSES"  # a variable
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
 #: What the template sets up in each process.
-ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUTF8")
+ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUSERBASE", "PYTHONUTF8")
 #: A PYTHONPATH that is known to have neither start-up code nor any of the template's modules.
 PROJECT_PATH = os.pathsep.join([f"{sys.prefix}/trackers", str(Path(__file__).parents[1] / "scripts")])
 

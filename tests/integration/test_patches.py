@@ -1,0 +1,50 @@
+"""Every change that a job makes to a library goes through the registry, and `orch doctor --patches` lists it."""
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from orch_runtime.cli.doctor.declared_patches import declared
+from orch_testing.live import HANG_S
+from tests.support import preloads
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "patched_libraries.py"
+PLANTED = {"json.added", "torch.nn.modules.linear.Bilinear.extra_repr"}
+
+
+def report_of(folder, framework, *launcher):
+    folder.mkdir()
+    command = [sys.executable, *launcher, str(SCRIPT), framework]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads((folder / "report.json").read_text())
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("framework", "command"),
+    [
+        *(
+            (name, "run --workers 1 --coordinators 1")
+            for name in ("own_loop", "accelerate", "transformers", "lightning")
+        ),
+        ("transformers", "torchrun --autosave saves"),
+    ],
+)
+def test_no_patch_bypasses_the_registry(tmp_path, monkeypatch, framework, command):
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path / "home"))
+    if framework in preloads.LIBRARIES:
+        preloads.use(monkeypatch, framework)
+    before = report_of(tmp_path / "plain", framework)["origins"]
+    after = report_of(tmp_path / "job", framework, "-m", "orch_core.cli.main", *command.split())
+    changed = {
+        name: origin
+        for name, origin in after["origins"].items()
+        if (before.get(name, origin) != origin or re.search(r"(^| )orch_", origin)) and not origin.startswith("tests.")
+    }
+    assert changed.keys() == PLANTED, json.dumps(changed, indent=1)
+    assert set() < {*map(tuple, after["applied"])} <= {patch.targets for _, patch in declared()}
