@@ -16,6 +16,7 @@ FORWARDED = {
     "orch_core.Run": "orch_runtime.worker.run",
     "orch_core.mixed": "orch_streams.mixing",
     "orch_core.shuffled": "orch_streams.shuffling",
+    "orch_core.curves.reader": "orch_runtime.curves.reader",
     "orch_core.testing.checkpoint": "orch_testing.checkpoint",
     "orch_core.testing.consensus": "orch_testing.consensus",
     "orch_core.testing.fake_device": "orch_testing.fake_device",

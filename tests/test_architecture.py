@@ -21,6 +21,10 @@ def test_the_core_stays_small():
     assert statements_in(TREE / "orch_core") <= 3400
 
 
+def test_the_core_has_at_most_7000_lines():
+    assert sum(len(file.read_text().splitlines()) for file in (TREE / "orch_core").rglob("*.py")) <= 7000
+
+
 def test_the_picture_names_every_distribution():
     assert {*PLUGINS} - {*re.findall(r"\w+", PAGE.split("```")[1])} == set()
 

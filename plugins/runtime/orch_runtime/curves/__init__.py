@@ -1,1 +1,1 @@
-"""The recording of curves: a worker passes rows to its agent, which appends them to files and compacts those."""
+"""The recording and reading of curves. A worker passes rows to its agent, which writes and compacts the files."""

@@ -1,0 +1,1 @@
+from orch_runtime.curves.reader import *  # noqa: F403
