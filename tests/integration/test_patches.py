@@ -28,11 +28,9 @@ def report_of(folder, framework, *launcher):
 @pytest.mark.parametrize(
     ("framework", "command"),
     [
-        *(
-            (name, "run --workers 1 --coordinators 1")
-            for name in ("own_loop", "accelerate", "transformers", "lightning")
-        ),
-        ("transformers", "torchrun --autosave saves"),
+        *((name, "run --workers 1 --coordinators 1") for name in ("accelerate", "transformers", "lightning")),
+        pytest.param("transformers", "torchrun --autosave saves", marks=pytest.mark.thorough),
+        pytest.param("own_loop", "run --workers 1 --coordinators 1", marks=pytest.mark.thorough),
     ],
 )
 def test_no_patch_bypasses_the_registry(tmp_path, monkeypatch, framework, command):

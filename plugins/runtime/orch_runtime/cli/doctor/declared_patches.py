@@ -14,16 +14,12 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local.own_code import PACKAGES
 from orch_runtime.patch_registry import Patch
 
-REGISTRY = (Patch.__module__, "orch_runtime.api.patches")
-
 
 def declared() -> Iterator[tuple[str, Patch]]:
     """Yield each patch with the name of its module, beginning with the runtime's. Raises ConfigurationError."""
     packages = {*PACKAGES, *(plugin.package for plugin in plugins.installed().available())}
     for package in sorted(packages, key=lambda name: (name != "orch_runtime", name)):
         for module, path in _modules(package):
-            if module == __name__:
-                continue
             try:
                 yield from ((module, patch) for patch in _declarations(path.read_bytes()))
             except (OSError, SyntaxError, TypeError, ValueError) as error:
@@ -46,9 +42,8 @@ def _declarations(source: bytes) -> Iterator[Patch]:
     if b"Patch" not in source:
         return
     nodes = [*ast.walk(ast.parse(source))]
-    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and node.module in REGISTRY]
-    names = {alias.asname or alias.name for node in imports for alias in node.names if alias.name == "Patch"}
+    names = {"Patch", *(node.asname for node in nodes if isinstance(node, ast.alias) and node.name == "Patch")}
     for call in (node for node in nodes if isinstance(node, ast.Call)):
-        if (name := ast.unparse(call.func)) in names or name.endswith(("patches.Patch", "patch_registry.Patch")):
+        if any(one.arg == "reason" for one in call.keywords) and ast.unparse(call.func).split(".")[-1] in names:
             options = {str(keyword.arg): ast.literal_eval(keyword.value) for keyword in call.keywords}
             yield Patch(*map(ast.literal_eval, call.args), **options)
