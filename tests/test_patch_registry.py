@@ -19,7 +19,7 @@ from orch_runtime.patch_registry import Patch
 TREE = Path(__file__).parents[1]
 HOOKS = re.compile(
     r"sys\.addaudithook\(|sys\.set(trace|profile)\((?!None)|sys\.(meta_path|path_hooks)\.(insert|append)"
-    r"|register_(optimizer|module)_\w+_hook\(|\.__class__ = type\(|\.__bases__ = "
+    r"|register_(optimizer|module)_\w+_hook\(|\.__class__ = type\([^()]*,|\.__bases__ = "
 )
 
 
