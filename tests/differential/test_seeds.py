@@ -1,0 +1,51 @@
+"""The short form of the differential test: one script of each kind holds, and faults that are put back are found."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.differential import cases
+from tests.differential.comparison import SAMPLES
+from tests.differential.mutants import MUTANTS
+from tests.differential.runs import KILLED, RESUMED, UNDISTURBED
+from tests.differential.verdicts import EQUAL, NAMED, examine
+from tests.support.tiers import thorough_except
+
+pytestmark = pytest.mark.live
+
+SEEDS = {"own": 1104, "accelerate": 11593, "trainer": 11714, "lightning": 19535}  # chosen for their many idioms
+ASKS_PROCESS_GROUP = 9
+#: For each mutant: a seed that holds without it, the run that shows it, and what differs there.
+CAUGHT = {
+    "skipped_deletion": (13, RESUMED, SAMPLES),
+    "old_time": (21, RESUMED, "train-TIME.log"),
+    "lost_tensor": (13, RESUMED, "out/average.pt"),
+    "score_without_weights": (89, KILLED, "out/best.pt"),
+    "unnamed_writers": (ASKS_PROCESS_GROUP, UNDISTURBED, "out/group.log"),
+}
+
+
+def test_the_short_form_has_every_kind_and_many_idioms():
+    drawn = [cases.draw(seed) for seed in SEEDS.values()]
+    assert [case.kind for case in drawn] == [*SEEDS] == [*cases.KINDS]
+    assert len({idiom.name for case in drawn for idiom in case.idioms}) >= 45
+
+
+@pytest.mark.parametrize("kind", SEEDS)
+def test_a_script_does_the_same_with_orch_through_a_kill_and_a_resume(kind, tmp_path):
+    verdict = examine(cases.draw(SEEDS[kind]), tmp_path)
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
+@pytest.mark.thorough
+def test_a_file_that_every_worker_writes_is_named(tmp_path):
+    verdict = examine(cases.draw(ASKS_PROCESS_GROUP), tmp_path, [UNDISTURBED])
+    assert verdict.outcome == NAMED, verdict
+
+
+@pytest.mark.parametrize("mutant", thorough_except(MUTANTS, ["skipped_deletion", "old_time", "lost_tensor"]))
+def test_a_fault_that_is_put_back_is_found(mutant, tmp_path):
+    seed, mode, subject = CAUGHT[mutant]
+    verdict = examine(replace(cases.draw(seed), mutant=mutant), tmp_path, [mode])
+    subjects = [failure.split(": ")[1] for failure in verdict.failures]
+    assert subjects[:1] == [subject], verdict  # other samples or weights would come first, and change most files
