@@ -19,21 +19,22 @@ def skipped_deletion() -> None:
 
     rmtree, mkdir = shutil.rmtree, os.mkdir
     _replace("shutil.rmtree", lambda *args, **options: is_resuming() or rmtree(*args, **options))
-    _replace("os.mkdir", lambda path, *args: (os.path.isdir(path) and is_resuming()) or mkdir(path, *args))
+    _replace("os.mkdir", lambda path, *args: None if os.path.isdir(path) and is_resuming() else mkdir(path, *args))
 
 
 def old_time() -> None:
     """Give a resumed job the times of the first run, and leave the log of that name unprotected."""
     from orch_adapters.job_setup import timestamps
     from orch_runtime.worker.decisions import Decisions
-    from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+    from orch_runtime.worker.outputs.file_keeper import FileKeeper
 
-    def is_output(self: RepeatedSetup, path: str) -> bool:
-        return original(self, path) and not any(time in os.path.basename(path) for time, _ in timestamps.formatted)
+    def keep(self: FileKeeper, path: str, *args: Any, **options: Any) -> None:
+        if not any(time in os.path.basename(path) for time, _ in timestamps.formatted):
+            original(self, path, *args, **options)
 
-    original = RepeatedSetup.is_output
+    original = FileKeeper.keep
     patch.object(Decisions, "decide_for_run", Decisions.decide).start()
-    patch.object(RepeatedSetup, "is_output", is_output).start()
+    patch.object(FileKeeper, "keep", keep).start()
 
 
 def lost_tensor() -> None:

@@ -115,7 +115,8 @@ class Runner:
         (self._folder / "summary.json").rename(self._folder / "stopped.json")
         self._execute(*ORCH, "resume")
         resumed_at = run.summary.get("resumed_at")
-        if not run.code and not (status == "stopped" and resumed_at and len(run.updates) > steps):
+        is_within_training = status == "stopped" and resumed_at and len(run.updates) > steps
+        if not is_within_training and not self._run.code:
             run.problem = f"no resume within training: the job was {status} at step {steps}, and began at {resumed_at}"
 
     def _stop(self, _: int) -> None:

@@ -51,7 +51,8 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
     """Compare each of orch's runs with the plain one, and the disturbed ones bit by bit with the undisturbed one."""
     if plain.code or plain.problem or not plain.updates:
         return Verdict([f"{PLAIN}: the script itself does not train: {_last_words(plain)}"])
-    verdict, undisturbed = Verdict(), None
+    verdict = Verdict()
+    undisturbed: Run | None = None
     unreliable: set[str] = set()  # the subjects in which the undisturbed job itself differs
     for run in jobs:
         if run.mode == UNDISTURBED and run.code == REFUSAL_CODE and not run.has_updated:
