@@ -49,7 +49,7 @@ class CustomLoop(AdapterLoop):
         name: Distinguishes this loader from the script's other ones.
         joins_within: Whether a new worker can start in the middle of a loop whose body cannot be repeated.
         loss_factor: Turns the loss that is differentiated into the one that orch shows.
-        continues: Whether the script is still in the loop in which it has read the previous pass.
+        continues: Whether the script has no loop over epochs whose first lines a new worker would run for this pass.
     """
 
     shifts_slices = True

@@ -129,6 +129,7 @@ class CustomLoops:
         self._repeater.begin_pass(sys._getframe(2))
         if self.training is not None:  # the job may stop before the next epoch
             self.training.state.release()
+            self.training.objects.scopes |= scopes_of(sys._getframe(2))
             self._note_request(sys._getframe(2), reader)
         if not self.epochs.begin_pass(sys._getframe(2), reader):
             return
@@ -177,6 +178,8 @@ class CustomLoops:
                 f"batches in one order each time, so the weights may differ: make each pass an epoch"
             )
         self._read = loader, reader.loop, epoch
+        if not self.epochs.are_counted:
+            self._order["first"] = 0
         self.epochs.other_loops.begin_epoch(epoch)
         return CustomLoop(
             self.training,
@@ -184,7 +187,7 @@ class CustomLoops:
             str(known.index(id(loader))) if id(loader) in known else "later",
             joins_within=self._counts_steps(reader) and not self._unrestored.has_new_iterators,
             loss_factor=self._accelerator.gradient_accumulation_steps,
-            continues=self._counts_steps(reader) and self.training.state.has_begun_loop,
+            continues=not self.epochs.are_counted and self.training.state.has_begun_loop,
         )
 
     def _counts_steps(self, reader: Reader) -> bool:

@@ -17,7 +17,16 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NoReturn
 
-from orch_adapters import Generators, Training, adapter_session, fingerprints, say, script_frames, shift_readers
+from orch_adapters import (
+    Generators,
+    Snapshot,
+    Training,
+    adapter_session,
+    fingerprints,
+    say,
+    script_frames,
+    shift_readers,
+)
 from orch_core import Run
 from orch_core.contracts.errors import LoopError
 from orch_integration_transformers import training_loop_detection as detection
@@ -62,6 +71,7 @@ class ScriptEpochs:
         self._starts: dict[detection.Loop, Start] = {}
         self._outer: Running | None = None  # the outermost loop, if it counts steps
         self._is_unread = False  # the present epoch has begun before the script has asked for its first batch
+        self._lacks_state = False  # this worker has joined, and installs the state only with its first pass
         self._empty_loops = 0
 
     @property
@@ -76,7 +86,7 @@ class ScriptEpochs:
         if self._known_entrance.endswith(_as_range("")):
             return
         files = {caller.f_code.co_filename for caller in script_frames(frame)}
-        find = detection.loops_of if self._known_entrance else detection.while_loops_with_next
+        find = detection.loops_of if self._known_entrance else detection.training_while_loops
         self._entrance.begin(frame, {file: find(file) for file in files})
 
     # ---------------------------------------------------------------- entering the loops
@@ -110,19 +120,23 @@ class ScriptEpochs:
             if self._training.is_stopped:
                 self.leave_script()
             return
-        self._is_unread = True
-        if installs:
-            self._control.install_state(is_final=False)
-            if not self.outer_name:  # the state is from the end of the loop, and not from a request for a batch
-                self._control.install_state(is_final=True)
+        self._is_unread, self._lacks_state = True, not installs
+        if not (installs or isinstance(at.loop, ast.While)):
+            return
+        own = Snapshot(self._training.objects)
+        self._control.install_state(is_final=False)
+        if not self.outer_name:  # the state is from the end of the loop, and not from a request for a batch
+            self._control.install_state(is_final=True)
+        elif not installs:  # the loop's first lines may count the epoch again, and then leave the loop
+            own.restore(own.changes())
 
     def _reach(self, frame: FrameType, loop: detection.Loop) -> None:
         at = Running(frame, loop)
         if not (name := self._known_entrance):
             if loop not in self._starts or self._starts[loop].at != at:
                 self._starts[loop] = self._start_at(at, is_tentative=True)
-        elif name == at.name:
-            self._join(at, installs=isinstance(loop, ast.While))
+        elif name in (at.name, _around_passes(at.name)):
+            self._join(at, installs=isinstance(loop, ast.While) and name == at.name)
             if not self._is_unread or self.outer_name not in ("", name):
                 jump_past(frame, loop)
             elif self.outer_name and isinstance(loop, ast.While):
@@ -146,7 +160,8 @@ class ScriptEpochs:
         return Sized(lambda: self._numbers(position, found, first or 0), found, lambda: self.positions.leave(position))
 
     def _is_in_started_loop(self, frame: FrameType) -> bool:
-        return any(isinstance(loop, ast.While) and one.at.encloses(frame) for loop, one in self._starts.items())
+        loops = (one.at for loop, one in self._starts.items() if isinstance(loop, ast.While))
+        return any(one.encloses(frame) and "next" in detection.names_in(one.loop) for one in loops)
 
     def _numbers(self, position: Position, found: range, first: int) -> Iterator[int]:
         expected = found.start
@@ -166,7 +181,7 @@ class ScriptEpochs:
         if position is not self._counting:
             return position.rest
         self._close_pass()
-        return range(0) if (epoch := self._next_epoch()) is None else found[epoch - first :]
+        return range(0) if (epoch := self._next_epoch()) is None else found[max(0, epoch - first) :]
 
     # ---------------------------------------------------------------- passes over the training data
 
@@ -180,10 +195,16 @@ class ScriptEpochs:
         unsupported_accelerate.check_outer_loops([loop for loop in reader.around if loop not in ranges])
         if self._counting is not None:  # the supposed loop over epochs counts steps
             self._outer, self._counting = self._counting.at, None
-            self._control.set_epoch_count(ENDLESS)
+            self._control.renumber_epochs(ENDLESS)
+            if not self.outer_name:  # no state has arrived
+                self.other_loops.begin(0, self.other_loops.counted)
             self._control.decide_entrance(_as_range(self._outer.name))
         elif self._training is None:
             self._open(self._first_start(frame, reader))
+        elif self._lacks_state:  # the order of the data depends on it
+            self._lacks_state = False
+            self._training.state.begin_loop()
+            self._control.install_state(is_final=False)
         if is_unread or self._next_epoch() is not None:
             return True
         self._empty_loops += 1
@@ -196,7 +217,8 @@ class ScriptEpochs:
         assert reader.loop is not None
         outer = next((one for one in reader.running if one.loop in self._starts), reader.running[-1])
         if isinstance(outer.loop, ast.While):
-            name = outer.name if outer.loop in self._starts and not reader.is_for else ""
+            name = _around_passes(outer.name) if reader.is_for else outer.name
+            name = name if outer.loop in self._starts else ""
         elif outer.loop in self._starts:
             name = _as_range(outer.name)
         else:
@@ -289,6 +311,11 @@ class ScriptEpochs:
             "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
             "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
         )
+
+
+def _around_passes(name: str) -> str:
+    """Return the entrance of a `while` loop over epochs, whose first lines a later worker runs with its own values."""
+    return f"{name} around passes"
 
 
 def _as_range(name: str) -> str:

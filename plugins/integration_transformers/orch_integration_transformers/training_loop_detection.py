@@ -99,7 +99,7 @@ def loop_beginning_at(frame: FrameType) -> ast.For | None:
 def _loop_beginning_at(path: str, code: CodeType, instruction: int) -> ast.For | None:
     position = _position(code, instruction)
     for loop in loops_of(path):
-        if isinstance(loop, ast.For) and position in map(_span, (loop, *_wrapped(loop.iter))):
+        if isinstance(loop, ast.For) and position in (_span(loop), *map(_span, _wrapped(loop.iter))):
             return loop
     return None
 
@@ -138,8 +138,8 @@ def is_over_epochs(loop: Loop) -> bool:
     return any(reaches_backward(node) and not _is_over_range(node) for node in inner)
 
 
-def while_loops_with_next(path: str) -> list[Loop]:
-    return [one for one in loops_of(path) if isinstance(one, ast.While) and {"next", "backward"} <= names_in(one)]
+def training_while_loops(path: str) -> list[Loop]:
+    return [one for one in loops_of(path) if isinstance(one, ast.While) and reaches_backward(one)]
 
 
 def trains_after(running: Running) -> bool:

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 SCRIPT = Path(__file__).parent / "scripts" / "step_loops.py"
 KINDS = ["generator", "helper", "restarts", "breaks", "iterator_per_epoch", "sliced", "zipped", "phases", "epochs"]
-KINDS += ["limited_epochs"]
+KINDS += ["limited_epochs", "while_epochs"]
 
 
 def kinds(*in_ci):
@@ -31,7 +31,8 @@ def alone(folder, *args, stop_at=0, code=0):
 @pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs"))
 def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
     expected = reference(tmp_path / "plain", SCRIPT, kind, "15")
-    assert alone(tmp_path, kind, "15", stop_at=7).summary["steps"] == 7
+    stop_at = 6 if kind == "limited_epochs" else 7  # irregular epochs can be resumed only at their start
+    assert alone(tmp_path, kind, "15", stop_at=stop_at).summary["steps"] == stop_at
     found, ended = on_orch(tmp_path, SCRIPT, kind, "15", deaths="0@15", options=["--resume"])
     assert found == pytest.approx(expected, abs=1e-5), ended.output
     assert ended.summary["warnings"] == []

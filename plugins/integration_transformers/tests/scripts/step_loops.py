@@ -65,8 +65,8 @@ def for_ever():
 
 def generator():
     batches = for_ever()
-    for step in tqdm(range(STEPS)):
-        if step % 12 == 0:
+    for step in tqdm(range(1, STEPS + 1)):
+        if step % 12 == 1:
             evaluate(step)
         compute(next(batches), step)
 
@@ -160,6 +160,16 @@ def limited_epochs():
     for epoch in range(STEPS // 3):
         for number, batch in zip(range(3), loader, strict=False):
             compute(batch, 100 * epoch + number)
+        evaluate(epoch)
+
+
+def while_epochs():
+    epoch = 0
+    while epoch < STEPS // 5:
+        epoch += 1
+        label = 100 * epoch
+        for batch in loader:
+            compute(batch, label)
         evaluate(epoch)
 
 

@@ -34,9 +34,12 @@ class StepLoop:
         """Propose a value for `entrance`, and return the job's decision."""
         return self._decisions.decide(ENTRANCE, name)
 
-    def set_epoch_count(self, count: int) -> None:
-        """Change the number of epochs, before the first loop over batches begins."""
-        self._position.max_epochs = count
+    def renumber_epochs(self, count: int) -> None:
+        """Give the job `count` epochs from 0 on, before the first loop over batches begins."""
+        self._steps.begin_at(0, 0)
+        self._position.max_epochs, self._position.epoch = count, self._steps.cursor.epoch
+        self._steps.epoch.begin(self._position.epoch)
+        self._batch_loop.context.reporter.tell_epoch(self._position.epoch)
 
     def postpone_state(self) -> None:
         """Keep a state that arrives out of the script's objects until the first batch, or `install_state`."""
