@@ -208,7 +208,8 @@ class ScriptEpochs:
         if is_unread or self._next_epoch() is not None:
             return True
         self._empty_loops += 1
-        if self._empty_loops > 1 or not reader.is_for:  # the script would ask for batches for ever
+        asks_for_ever = self._empty_loops > 1 or not reader.is_for
+        if asks_for_ever or adapter_session(self._run).is_stopped:  # or it would end an epoch without batches
             self.leave_script()
         return False
 
