@@ -13,6 +13,7 @@ from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.leader import commands, generations
 from orch_torchrun.reports import Exit, HostReport, RankReport, SaveReport, StartEvidence, Wish
+from orch_torchrun.restart_args import Found, Match
 from orch_torchrun.settings import MODE, Settings
 from orch_torchrun.state import state_of
 
@@ -44,6 +45,7 @@ class Agent:
     saves: SaveReport = field(default_factory=SaveReport)
     wish: Wish = Wish.TRAIN
     request: int = 0
+    matches: tuple[Match, ...] = ()  # for `Settings.restart_args`
     saves_until: float | None = None
 
     @property
@@ -245,10 +247,12 @@ class Job:
         ]
         silent = [self.agents[name] for name in self.generation.silent] if self.generation else []
         reached = [one for one in silent if not one.is_cut_off]
+        search = state_of(self.cluster).search
         report = HostReport(
             *(agent.boot, agent.name, self.settings.processes, agent.node_rank, True, agent.store_port, agent.seen),
             *(bool(agent.living), tuple(ranks), agent.evidence),
             saves=agent.saves,
+            found=Found(search, agent.matches) if search and search.agent == agent.name else None,
             answering=tuple(one.name for one in reached if one.is_up),
             refusing=tuple(one.name for one in reached if not one.is_up and one.refuses),
         )

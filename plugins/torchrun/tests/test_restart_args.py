@@ -7,7 +7,8 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_testing.polling import wait_until
-from orch_torchrun.restart_args import Search, filled, find, parse
+from orch_torchrun.restart_args import Match, Search, filled, find, parse
+from simulated_job import started
 from torchrun_jobs import ORCH, OURS, PATIENCE_S, SCRIPTS, Command, Here, run
 
 
@@ -38,6 +39,30 @@ def test_folders_are_ordered_by_their_files_and_count_only_if_written_during_a_r
     os.symlink("step-10", "last")
     found = find(Search("agent", 1, "*", 30, ((10, 20),)))
     assert ([match.path for match in found.matches], found.ignored) == (["step-10", "step-9"], "between")
+
+
+def test_the_path_comes_from_the_next_first_host_and_is_left_out_while_there_is_none():
+    job = started("abc", low=2, restart_args=("--from={newest:*}",))
+    job.run_to(5)
+    job.exit(0, -9)
+    job.run(lambda: job.generation.number == 2)
+    assert job.generation.restart_args == ()
+    job.run_to(15)
+    for name, agent in job.agents.items():
+        agent.matches = (Match(name, 1.0),)
+    job.agents["a"].is_up = False
+    job.elect()
+    job.run(lambda: job.generation.number == 3)
+    assert (job.hosts, job.generation.restart_args) == (["b", "c"], ("--from=b",))
+
+
+def test_a_script_that_fails_on_every_path_never_starts_from_scratch():
+    job = started("a", restart_args=("{newest:*}",), restart_limit=9)
+    job.run_to(15)
+    job.agents["a"].matches, job.bad_rank = (Match("new", 2.0), Match("old", 1.0)), 0
+    job.run(lambda: job.cluster.status.final)
+    assert [one.restart_args for one in job.generations.values()] == [(), ("new",), ("old",), ("new",)]
+    assert job.cluster.status == "failed"
 
 
 @pytest.mark.live
