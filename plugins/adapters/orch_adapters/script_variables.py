@@ -171,6 +171,7 @@ class ScriptObjects:
         self.loop_ids: dict[Path, int] = {}  # of the values when the present loop began
         self.lists_unprepared = False  # whether schedulers and optimizers that are not prepared get entries
         self._owners: dict[int, Any] = {}
+        self._owner_packages: set[str] = set()
         self._scalars: dict[Path, _Scalars] = {}  # of the newest table
         self._prepared: dict[int, Any] = {}
         self._parts: dict[int, tuple[weakref.ref[nn.Module], list[tuple[Path, weakref.ref[nn.Module]]]]] = {}
@@ -190,6 +191,7 @@ class ScriptObjects:
         self.ignored.update(ignored)
         self._scalars = {}
         self._owners |= {id(owner): owner for owner in owners}
+        self._owner_packages = {package_of(type(owner)) for owner in self._owners.values()} - _FRAMEWORKS
         self._prepared |= {id(one): one for one in prepared}
 
     def add_modules_of(self, instances: Iterable[Any]) -> None:
@@ -229,8 +231,16 @@ class ScriptObjects:
         return has_state or all(map(_is_plain, {*map(type, attributes.values())}))
 
     def is_watched(self, module: nn.Module) -> bool:
-        """Return whether the attributes of a module can hold state: it is the script's own, an owner or a metric."""
-        return id(module) in self._owners or is_own(type(module)) or package_of(type(module)) == "torchmetrics"
+        """Return whether the attributes of a module can hold state.
+
+        That is assumed of metrics, and of the modules of the script or of an installed package that defines an owner.
+        """
+        return (
+            id(module) in self._owners
+            or is_own(type(module))
+            or package_of(type(module)) in self._owner_packages
+            or any(package_of(base) == "torchmetrics" for base in type(module).__mro__)
+        )
 
     def has_own_buffers(self, module: nn.Module) -> bool:
         """Return whether a module has buffers and is not prepared, like a loss with a running mean."""

@@ -38,6 +38,20 @@ def test_a_change_of_an_attribute_is_found_and_undone_every_time(change, expecte
         assert vars(settings) == {"seen": [], "total": 0, "rate": 0.5}
 
 
+@pytest.mark.parametrize(("package", "base"), [("installed", "torch"), ("another", "torchmetrics")])
+def test_the_layers_of_an_installed_program_and_the_metrics_of_any_library_have_state(package, base):
+    def subclass(parent, module):
+        return type("Part", (parent,), {"__module__": module})
+
+    model = subclass(torch.nn.Module, "installed")()
+    model.part = subclass(subclass(torch.nn.Module, base), package)()
+    model.part.total, objects = torch.zeros(()), ScriptObjects({})
+    objects.extend({"": {"self": model}}, (), [model], model.modules())
+    before = Snapshot(objects)
+    model.part.total += 1
+    assert [*before.changes()] == [("", "self", "part", "total")]
+
+
 class Meter:
     __module__ = "__main__"
     __slots__ = ("best", "count", "seen")

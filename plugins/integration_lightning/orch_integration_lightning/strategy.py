@@ -237,6 +237,7 @@ class OnOrch:
             run.prepare(self.precision_plugin.scaler)
         run.keep(trainer=Counters(trainer, self.batches), callbacks=Callbacks(trainer), results=Results(trainer))
         run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)), files=self.files)
+        getattr(trainer.datamodule, "hparams", None)  # created at first use, which would count as a change
         self.training.begin(
             scopes={"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
             ignored=[("", "self", name) for name in IGNORED],
