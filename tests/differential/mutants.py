@@ -18,7 +18,7 @@ def skipped_deletion() -> None:
         return (session := session_in_setup()) is not None and bool(session.spec.resume)
 
     rmtree, mkdir = shutil.rmtree, os.mkdir
-    _replace("shutil.rmtree", lambda *args, **options: is_resuming() or rmtree(*args, **options))
+    _replace("shutil.rmtree", lambda *args, **options: None if is_resuming() else rmtree(*args, **options))
     _replace("os.mkdir", lambda path, *args: None if os.path.isdir(path) and is_resuming() else mkdir(path, *args))
 
 
