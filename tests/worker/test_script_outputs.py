@@ -414,6 +414,20 @@ def test_a_second_output_folder_is_named(job, is_made_in_setup):
     assert [text.endswith(", ".join(folders)) for text in job.warnings] == [True]
 
 
+def test_the_end_of_a_stopped_epoch_can_create_its_folder_again(job):
+    for text in ("half", "whole"):
+        with job.worker(is_adapted=False) as outputs:
+            job.train()
+            if text == "half":
+                outputs.stop_epoch()
+            with outputs.for_job():
+                os.makedirs("epoch-0")
+                Path("epoch-0/model").write_text(text)
+                Path(f"epoch-0/{text}").touch()
+        job.start_again(resumes=True)
+    assert (sorted(os.listdir("epoch-0")), read("epoch-0/model")) == (["half", "model", "whole"], "whole")
+
+
 def test_logs_of_steps_that_run_again_are_named(job):
     for job.step in (9, 4):
         with job.worker():

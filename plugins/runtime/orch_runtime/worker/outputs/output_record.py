@@ -42,6 +42,8 @@ class Use(IntFlag):
     APPENDED_AT_END = auto()
     MOVED_AT_END = auto()  # the new name of training's output
     REWRITTEN = auto()  # a log that training itself begins anew from time to time
+    CREATED_AT_STOP = auto()  # a folder, by the end of an epoch that the resumed job runs again
+    CREATED_AGAIN = auto()
 
 
 class Provisional(NamedTuple):

@@ -5,13 +5,15 @@ so the resumed job removes them, unless anything else has been written to the fi
 """
 
 import os
+import shutil
 import sys
 import zlib
 from collections.abc import Callable
 
-from orch_runtime.local.kept_files import shown
+from orch_runtime.local.kept_files import Clash, shown
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional
+from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional, Use, folders_above
 
 REMOVED_BYTES = 1 << 20  # at most, from one file
 
@@ -19,10 +21,13 @@ REMOVED_BYTES = 1 << 20  # at most, from one file
 class StoppedEpoch:
     """One worker's handling of what the end of a stopped epoch writes."""
 
-    def __init__(self, record: OutputRecord, writers: OpenWriters, warn: Callable[[str], None]) -> None:
-        self._record, self._writers, self._warn = record, writers, warn
+    def __init__(
+        self, record: OutputRecord, keeper: FileKeeper, writers: OpenWriters, warn: Callable[[str], None]
+    ) -> None:
+        self._record, self._keeper, self._writers, self._warn = record, keeper, writers, warn
         self._sizes: dict[str, int] = {}  # before the epoch's end
         self.is_running = False
+        self._folders = {path for path in record.paths(Use.CREATED_AT_STOP) if os.path.isdir(path)}  # of earlier runs
 
     def note(self, path: str, size: int) -> None:
         """Note that the script appends to a file of `size` bytes."""
@@ -48,6 +53,29 @@ class StoppedEpoch:
             with self._writers.rewritten([path]) as in_use:
                 os.truncate(path, rows.start) if rows.start or in_use else os.unlink(path)
             print(f"orch: the end of the stopped epoch runs again, so its lines leave {shown(path)}", file=sys.stderr)
+
+    def make_room(self, folder: str) -> None:
+        """Set a folder of the stopped run aside, so that the script can create it again.
+
+        The files that the script does not write again return at the next step.
+        """
+        if folder not in self._folders:
+            return
+        self._folders.remove(folder)
+        self._record.refresh()
+        if Use.CREATED_AGAIN in self._record.use_of(folder) or not os.path.isdir(folder):
+            return
+        if not self.is_running:
+            self._record.add(folder, Use.CREATED_AGAIN)
+        for path in files_in(folder):
+            self._keeper.keep(path, Clash.CONTINUE if Use.LOG in self._record.use_of(path) else Clash.DISCARD)
+        shutil.rmtree(folder)
+
+    def note_write(self, path: str) -> None:
+        """Leave a folder of the stopped run in place from now on, because this run has written into it."""
+        for folder in self._folders.intersection(folders_above(path)) if self._folders else ():
+            self._folders.remove(folder)
+            self._record.add(folder, Use.CREATED_AGAIN)
 
 
 def _checksum(path: str, start: int) -> int | None:
