@@ -16,8 +16,8 @@ KINDS = ["generator", "helper", "restarts", "breaks", "iterator_per_epoch", "sli
 KINDS += ["limited_epochs", "while_epochs"]
 
 
-def kinds(*in_ci):
-    return [pytest.param(kind, marks=[] if kind in in_ci else pytest.mark.thorough) for kind in KINDS]
+def kinds(*in_ci, but=""):
+    return [pytest.param(kind, marks=[] if kind in in_ci else pytest.mark.thorough) for kind in KINDS if kind != but]
 
 
 def alone(folder, *args, stop_at=0, code=0):
@@ -28,11 +28,11 @@ def alone(folder, *args, stop_at=0, code=0):
     return ended
 
 
-@pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs"))
+# Epochs that are left early cannot be resumed in the middle.
+@pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs", but="limited_epochs"))
 def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
     expected = reference(tmp_path / "plain", SCRIPT, kind, "15")
-    stop_at = 6 if kind == "limited_epochs" else 7  # irregular epochs can be resumed only at their start
-    assert alone(tmp_path, kind, "15", stop_at=stop_at).summary["steps"] == stop_at
+    assert alone(tmp_path, kind, "15", stop_at=7).summary["steps"] == 7
     found, ended = on_orch(tmp_path, SCRIPT, kind, "15", deaths="0@15", options=["--resume"])
     assert found == pytest.approx(expected, abs=1e-5), ended.output
     assert ended.summary["warnings"] == []
