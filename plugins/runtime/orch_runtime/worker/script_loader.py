@@ -41,7 +41,7 @@ def program(argv: Sequence[str]) -> Program:
     """
     pin(argv, with_setup=True)
     _allow_full_temporary_folder()
-    if argv[:1] == ["-m"] and len(argv) > 1:
+    if len(argv) > 1 and argv[0] == "-m":
         run = _module(argv[1], argv[2:])
     elif argv:
         run = _script(script_location.script_path(argv[0]), argv[1:])
