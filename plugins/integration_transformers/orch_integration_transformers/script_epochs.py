@@ -10,10 +10,12 @@ the loop if training is over.
 
 import ast
 import dis
+import re
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -38,6 +40,7 @@ from orch_integration_transformers.training_loop_detection import Reader, Runnin
 ENDLESS = 2**31 - 1  # epochs
 # The instructions of `break` and `return` that drop an iterator. They cannot raise.
 LEAVES_LOOP = ("POP_TOP", "POP_ITER")
+SHOWS_END = re.compile(r"\.(is_main_process|wait_for_everyone|unwrap_model|save_state|save_model|end_training)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +140,24 @@ class ScriptEpochs:
                 self._starts[loop] = self._start_at(at, is_tentative=True)
         elif name in (at.name, _around_passes(at.name)):
             self._join(at, installs=isinstance(loop, ast.While) and name == at.name)
-            if not self._is_unread or self.outer_name not in ("", name):
+            if isinstance(loop, ast.While) and not (self._is_unread and self.outer_name):
+                self._warn_of_repeated_lines(at)
+            if not self._is_unread or self.outer_name not in ("", at.name):
                 jump_past(frame, loop)
             elif self.outer_name and isinstance(loop, ast.While):
                 jump_into(frame, loop)
+
+    def _warn_of_repeated_lines(self, at: Running) -> None:
+        """Name the updates after a `while` loop that the job's final state may already include."""
+        after = detection.following(at.frame.f_code.co_filename, at.loop)
+        lines = map(
+            ast.unparse, filter(_is_update, takewhile(lambda one: not SHOWS_END.search(ast.unparse(one)), after))
+        )
+        if self._run.is_main and (shown := ", ".join(f"`{line.splitlines()[0]}`" for line in lines)):
+            adapter_session(self._run).warn(
+                f"the new main worker runs {shown} after the loop, perhaps on the results of the same lines: call "
+                f"accelerator.wait_for_everyone() directly after the `while` loop"
+            )
 
     def _take(self, at: Running, found: range) -> Iterable[int]:
         """Return what a loop that may train iterates over, in place of the range `found`."""
@@ -312,6 +329,16 @@ class ScriptEpochs:
             "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
             "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
         )
+
+
+def _is_update(statement: ast.stmt) -> bool:
+    """Return whether running a statement twice may give another result than running it once."""
+    match statement:
+        case ast.Assign(targets, value):
+            return not {*map(ast.unparse, targets)}.isdisjoint(map(ast.unparse, ast.walk(value)))
+        case ast.Expr(ast.Call(function)):
+            return ast.unparse(function).rpartition(".")[2] not in ("print", "info", "close", "eval")
+    return not isinstance(statement, ast.Return)
 
 
 def _around_passes(name: str) -> str:
