@@ -33,7 +33,6 @@ class Idiom:
         files: Files that exist before the script starts.
         sources: For an output file, the variables or calls from which it is written. A warning may name one of them.
         continued: Patterns of files with a time in their path, which a process with a later clock continues elsewhere.
-        appended_at_end: Files to which the script's end appends a row, as it also does in a stopped job.
     """
 
     name: str
@@ -45,7 +44,6 @@ class Idiom:
     files: Mapping[str, str] = field(default_factory=dict)
     sources: Mapping[str, Sequence[str]] = field(default_factory=dict)
     continued: Sequence[str] = ()
-    appended_at_end: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,10 +46,10 @@ def compare(case: Case, expected: Run, found: Run, *, exact: bool = False) -> It
 
 
 def in_parts(case: Case, run: Run) -> list[str]:
-    """Return the files and folders of a resumed job that exist under two times, or that have a stopped end's row."""
+    """Return the files and folders of a resumed job that exist under two times."""
     patterns = [pattern for idiom in case.idioms for pattern in idiom.continued]
     twice = [name for name, parts in contents.read_all(run.project).items() if len(parts) > 1]
-    return [*run.rows_at_stop, *(name for name in twice if any(fnmatch(name, pattern) for pattern in patterns))]
+    return [name for name in twice if any(fnmatch(name, pattern) for pattern in patterns)]
 
 
 def _in_steps(subject: str, expected: Run, found: Run, exact: bool) -> Iterator[str]:
@@ -78,11 +78,6 @@ def _files(case: Case, run: Run) -> dict[str, list[Any]]:
                 files[name] = [[*itertools.chain(*parts)]]
             elif not any(any(_in_values(parts[0], part, "", exact=True)) for part in parts):
                 files[name] = parts[:1]
-    for idiom in case.idioms:
-        for name in files.keys() & idiom.appended_at_end:
-            before = len(idiom.files[name].splitlines())
-            if run.rows_at_stop.get(name) == before + 1:
-                del files[name][0][before : before + 1]
     return files
 
 

@@ -47,7 +47,6 @@ class Run:
         updates: For each step, every worker's report of its samples and weights.
         has_updated: Whether any optimizer has made a step.
         problem: Why the run proves nothing: it has hung, or its fault has not happened.
-        rows_at_stop: The number of rows that the stopped job has left in each file of `Idiom.appended_at_end`.
     """
 
     mode: str
@@ -58,7 +57,6 @@ class Run:
     updates: dict[int, list[Mapping[str, Any]]] = field(default_factory=dict)
     has_updated: bool = False
     problem: str = ""
-    rows_at_stop: dict[str, int] = field(default_factory=dict)
 
     @property
     def warnings(self) -> list[str]:
@@ -110,8 +108,6 @@ class Runner:
         if run.code:
             return
         status, steps = run.summary.get("status"), len(run.updates)
-        for name in (name for idiom in self._case.idioms for name in idiom.appended_at_end):
-            run.rows_at_stop[name] = len((run.project / name).read_text().splitlines())
         (self._folder / "summary.json").rename(self._folder / "stopped.json")
         self._execute(*ORCH, "resume")
         resumed_at = run.summary.get("resumed_at")

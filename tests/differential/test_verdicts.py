@@ -106,9 +106,9 @@ def test_a_warning_about_a_second_folder_does_not_excuse_a_lost_file(run):
     assert verdict.failures == ["resumed: experiments/TIME/b: is missing"]
 
 
-def test_a_stopped_script_may_run_its_end(run):
-    found = run(RESUMED, {"experiments.log": "a\nstopped\nb\n"}, rows_at_stop={"experiments.log": 2})
-    assert judge(CASE, run(PLAIN, {"experiments.log": "a\nb\n"}), found).outcome == EQUAL
+def test_the_row_of_a_stopped_scripts_end_is_a_difference(run):
+    found = run(RESUMED, {"experiments.log": "a\nstopped\nb\n"})
+    assert judge(CASE, run(PLAIN, {"experiments.log": "a\nb\n"}), found).outcome == FAILED
 
 
 @pytest.mark.parametrize(

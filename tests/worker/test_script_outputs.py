@@ -55,9 +55,9 @@ class Job:
         self.is_training = True
         self.outputs.advance()
 
-    def end(self):
+    def end(self, **options):
         self.is_training = False
-        self.outputs.end_training()
+        self.outputs.end_training(**options)
 
     def start_again(self, *, resumes):
         self.started_at, self.resume, self.lives = self.started_at + 0.002, ("newest",) * resumes, 0
@@ -386,14 +386,15 @@ def test_an_end_that_has_moved_the_results_runs_again_only_at_a_resume_and_keeps
     assert torch.load("final/model.pt") == "trained"
 
 
-@pytest.mark.parametrize(("later", "expected"), [("", "1\n"), ("foreign\n", "1\nhalf\nforeign\n")])
+@pytest.mark.parametrize(("later", "expected"), [("", "1\n"), ("foreign\n", "1\nhalf\nend\nforeign\n")])
 def test_a_resume_removes_the_row_of_a_stopped_epoch_unless_others_follow(job, later, expected):
     with job.worker(is_adapted=False) as outputs:
         job.train()
         append("epochs", "1\n")
         outputs.stop_epoch()
         append("epochs", "half\n")
-        job.end()
+        job.end(is_stopped=True)
+        append("epochs", "end\n")
     append("epochs", later)
     job.start_again(resumes=True)
     with job.worker(is_adapted=False):

@@ -94,7 +94,7 @@ class Reporter:
 
     def finished(self, resumed_at: GlobalStep) -> None:
         """Handle the committed end of training: under plain Python, write the summary."""
-        self._outputs.end_training()
+        self._outputs.end_training(is_stopped=self._bridge.news.is_stopped)
         if self._guard is not None:
             self._guard.training_ended()
         if self._bridge.read().told.done is not None:

@@ -214,13 +214,17 @@ class ScriptOutputs:
             self._training.stopped_epoch.is_running = True
 
     @unobserved()
-    def end_training(self) -> None:
+    def end_training(self, *, is_stopped: bool = False) -> None:
+        """Note that the script's end begins. `is_stopped` means that the user has stopped the job, not the script."""
         if not self._is_watching:
             return
         if self._is_in_setup:
             self._end_setup()
         self._flush()
-        self._training.stopped_epoch.close(self._position.step())
+        if is_stopped:
+            self._training.stopped_epoch.is_running = True
+        else:
+            self._training.stopped_epoch.close(self._position.step())
         if self._block is not None and self._block.present is None:
             self._keeper.adopt(from_all=True)  # from a new worker that is still in its set-up
             self._setup.put_back()

@@ -1,7 +1,7 @@
-"""The files of an epoch's end that has run at a stop, and that the resumed job runs again for the whole epoch.
+"""The files of code that has run at a stop, and that the resumed job runs again: an epoch's end and the script's end.
 
-A script for orch's own API leaves its loops normally at a stop. The rows that it then appends describe half an epoch,
-so the resumed job removes them, unless anything else has been written to the file since.
+Most scripts leave their loops normally at a stop. The rows that they then append describe an unfinished epoch or
+training. So the resumed job prints and removes them, unless anything else has been written to the file since.
 """
 
 import os
@@ -15,17 +15,17 @@ from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional, Use, folders_above
 
-REMOVED_BYTES = 1 << 20  # at most, from one file
+REMOVED_BYTES = 16 << 10  # at most, from one file
 
 
 class StoppedEpoch:
-    """One worker's handling of what the end of a stopped epoch writes."""
+    """One worker's handling of what the script writes after a stop."""
 
     def __init__(
         self, record: OutputRecord, keeper: FileKeeper, writers: OpenWriters, warn: Callable[[str], None]
     ) -> None:
         self._record, self._keeper, self._writers, self._warn = record, keeper, writers, warn
-        self._sizes: dict[str, int] = {}  # before the epoch's end
+        self._sizes: dict[str, int] = {}  # at the stop
         self.is_running = False
         self._folders = {path for path in record.paths(Use.CREATED_AT_STOP) if os.path.isdir(path)}  # of earlier runs
 
@@ -35,7 +35,7 @@ class StoppedEpoch:
             self._sizes.setdefault(path, size)
 
     def close(self, step: int) -> None:
-        """Record what has been noted, now that the epoch's end is over."""
+        """Record what has been noted, now that the script has ended."""
         self.is_running = False
         while self._sizes:
             path, start = self._sizes.popitem()
@@ -48,11 +48,14 @@ class StoppedEpoch:
                 continue
             self._record.add_provisional(path, None)
             if rows.step != step or rows.checksum is None or rows.checksum != _checksum(path, rows.start):
-                self._warn(f"the end of the stopped epoch runs again, so {shown(path)} may have its lines twice")
+                self._warn(f"{shown(path)} also has the lines that the script appended when the job was stopped")
                 continue
+            with open(path, "rb") as file:
+                file.seek(rows.start)
+                removed = file.read().decode(errors="replace")
             with self._writers.rewritten([path]) as in_use:
                 os.truncate(path, rows.start) if rows.start or in_use else os.unlink(path)
-            print(f"orch: the end of the stopped epoch runs again, so its lines leave {shown(path)}", file=sys.stderr)
+            print(f"orch: {shown(path)} loses what the script appended at the stop: {removed!r}", file=sys.stderr)
 
     def make_room(self, folder: str) -> None:
         """Set a folder of the stopped run aside, so that the script can create it again.

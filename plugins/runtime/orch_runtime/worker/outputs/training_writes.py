@@ -107,11 +107,12 @@ class TrainingWrites:
             return Use.MOVED_AT_END
         if event.operation is not Operation.APPEND or event.is_descriptor:
             return Use.NONE
+        if self.stopped_epoch.is_running:
+            self.stopped_epoch.note(event.path, size_of(event.path))
+            return Use.NONE
         has_trained_on = self._block is not None and self._block.earlier.step != self._position.step()
         if has_trained_on and Use.APPENDED_AT_END in self.earlier.get(event.path, Use.NONE):
-            self._warn(
-                f"{shown(event.path)} also has the lines that the script's end appended when the job was stopped"
-            )
+            self._warn(f"{shown(event.path)} also has the lines that the script's end appended in an earlier run")
         return Use.APPENDED_AT_END
 
     def _add(self, path: str, use: Use) -> None:
