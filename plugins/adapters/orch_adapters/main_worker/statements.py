@@ -341,7 +341,7 @@ class MainStatements:
         if self._journal.passed >= 0 and (files := self._session.outputs.main_only_files(unwatched=True)):
             self._session.warn(
                 f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
-                f"writes {files} and the like: they may be incomplete up to step {step}"
+                f"writes {files}: they may be incomplete up to step {step}"
             )
         unwatched = [site for site in self.sites if not (site.is_watched or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")

@@ -29,6 +29,13 @@ def listed(paths: Iterable[str]) -> str:
     return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
 
+def with_series(paths: Collection[str]) -> str:
+    """Return paths for a message, and the folders in which further numbered files like them may be missing."""
+    numbered = (re.fullmatch(r"(.*/)?[^/]*\d[^/]*(/\D*)?", shown(path)) for path in paths)
+    folders = sorted({match[1] or "./" for match in numbered if match})[:NAMED]
+    return listed(paths) + (f" and later files in {', '.join(folders)}" if folders else "")
+
+
 def is_of_tool(record: OutputRecord, path: str) -> bool:
     """Return whether `path` is in a library's cache or settings, which are neither hidden nor warned of."""
     return OF_TOOLS.search(f"{path.removeprefix(record.root)}/") is not None

@@ -269,7 +269,8 @@ class ScriptOutputs:
         if not self._is_watching:
             return ""
         self._record.refresh()
-        return listed(differences.main_only_files(self._record, Use.UNWATCHED if unwatched else Use.DIRECT))
+        paths = differences.main_only_files(self._record, Use.UNWATCHED if unwatched else Use.DIRECT)
+        return differences.with_series(paths) if unwatched else listed(paths)
 
     def _end_setup(self) -> None:
         self._writers.find()
@@ -289,7 +290,7 @@ class ScriptOutputs:
             self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
         elif self._has_main_gap and not self._record.is_adapted and (files := self.main_only_files(unwatched=True)):
             self._warn(
-                f"the main worker was replaced before step {step + 1}, so what it writes to {files} and the like may "
+                f"the main worker was replaced before step {step + 1}, so what it writes to {files} may "
                 f"be incomplete: `run.once` and `run.save` write on whichever worker is alive"
             )
 
