@@ -198,6 +198,11 @@ class CustomLoop(AdapterLoop):
                 name for name, value in own.items() if callable(value) or id(value) in known or _is_context(value)
             }
             others -= {name for name, value in own.items() if type(value) in SCALARS}
+            if frame.f_back is loop:  # an argument such as the epoch is the same for all parts of the batch
+                passed = variable_liveness.passed_variables(loop, frame.f_code)
+                changing = {*self._temporaries, *(path[1] for path in self._training.objects.changing)}
+                fixed = named_variables(loop, {*passed.values()} - changing)
+                others |= {name for name, variable in passed.items() if fixed.get(variable, fixed) is own.get(name)}
             accesses = variable_liveness.read_later(frame)
             yield from _places(
                 f" in {frame.f_code.co_name}()", frame, [one for one in accesses if one[0] not in others]

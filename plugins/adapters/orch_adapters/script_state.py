@@ -51,6 +51,7 @@ class ScriptState:
         self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
         self._loaded: set[Path] = set()
         self._nested = NestedItems(Table())
+        self._arrived: Mapping[str, Any] | None = None  # until the next step begins
         self.has_begun_loop = False
         self.skips_iterators = False  # in warnings, because the adapter restores or names them
 
@@ -98,7 +99,7 @@ class ScriptState:
 
         A worker that receives the state in the middle of a step starts at the beginning of that step.
         """
-        self._held = Snapshot(self._objects)
+        self._held, self._arrived = Snapshot(self._objects), None
         return self._held
 
     def release(self) -> None:
@@ -153,7 +154,13 @@ class ScriptState:
             return TEMPORARY_BYTES
         return float("inf") if path[:2] in self._initial else NEW_VARIABLE_BYTES
 
+    def load_again(self) -> None:
+        """Repeat `load_state_dict` for variables that the script has set since, on its way to its first batch."""
+        if self._arrived is not None:
+            self.load_state_dict(self._arrived)
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._arrived = state
         self._held = None
         table = self._objects.table(complete=True, moved={*state.get("moved", ())})
         own = {path for path in state["defaults"] if table.has(path)}

@@ -63,6 +63,23 @@ def _reads_by_name(node: ast.AST) -> bool:
     return False
 
 
+def passed_variables(caller: FrameType, callee: CodeType) -> dict[str, str]:
+    """Return the parameters that `callee` never assigns and that `caller`'s present call fills from plain variables."""
+    return _passed_variables(caller.f_code, caller.f_lasti, callee)
+
+
+@functools.cache
+def _passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dict[str, str]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    nodes = ast.walk(parsed(code.co_filename) or ast.Pass())
+    call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
+    if call is None or (function := scope_of(callee)) is None or any(isinstance(one, ast.Starred) for one in call.args):
+        return {}
+    parameters = [name for name in callee.co_varnames[: callee.co_argcount] if name != "self"]
+    given = [*zip(parameters, call.args, strict=False), *((one.arg, one.value) for one in call.keywords if one.arg)]
+    return {name: one.id for name, one in given if isinstance(one, ast.Name) and name not in _stored(function)}
+
+
 def scope_of(code: CodeType) -> ast.Module | ast.FunctionDef | None:
     """Return the source of a module or a function, or None if it cannot be found."""
     tree = parsed(code.co_filename)

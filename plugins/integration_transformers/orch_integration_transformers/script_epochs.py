@@ -26,6 +26,7 @@ from orch_adapters import (
     adapter_session,
     fingerprints,
     say,
+    scopes_of,
     script_frames,
     shift_readers,
 )
@@ -186,6 +187,7 @@ class ScriptEpochs:
             while rest := self._rest_of(position, found, first):
                 if rest[0] != expected:
                     shift_readers(sys._getframe(), (rest[0] - expected) // found.step)
+                    self._enter_midway(position.at)
                 position.rest, expected = rest[1:], rest[0] + found.step
                 yield rest[0]
         except GeneratorExit:
@@ -193,6 +195,12 @@ class ScriptEpochs:
             self._leave(position, is_on_purpose=dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP)
         else:
             self._leave(position, is_on_purpose=True)
+
+    def _enter_midway(self, at: Running) -> None:
+        """Give an inner loop the job's variables now: ``total += f(next(batches))`` reads one before its batch."""
+        if self._training is not None and self._is_unread and not self.are_counted and at != self._outer:
+            self._training.objects.scopes |= scopes_of(at.frame)
+            self._training.state.load_again()
 
     def _rest_of(self, position: Position, found: range, first: int) -> range:
         if position is not self._counting:
