@@ -25,6 +25,7 @@ class WriteTurns:
     def __init__(self, folder: Path | None) -> None:
         self._folder = folder
         self._held: ExitStack | None = None
+        self._path = ""  # of the newest turn
 
     @contextmanager
     def taken(self) -> Iterator[None]:
@@ -41,16 +42,33 @@ class WriteTurns:
         if held is not None:
             held.close()
 
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Give up this worker's turn for a barrier, and then wait for the same turn again.
+
+        Waiting only at the next write would be too late: all workers would have seen that the link does not exist.
+        """
+        had_turn, path = self._held is not None, self._path
+        self.release()
+        yield
+        self.release()
+        if had_turn:
+            self._take(path)
+
     def _wait(self, event: FileEvent) -> None:
         is_harmless = event.operation in (Operation.READ, Operation.APPEND) or event.is_descriptor
         if self._held is not None or is_harmless or threading.current_thread() != threading.main_thread():
             return
+        self._take(event.path)
+
+    def _take(self, path: str) -> None:
         assert self._folder is not None
+        self._path = path
         self._held, deadline = ExitStack(), time.monotonic() + PATIENCE_S
         with suppress(OSError):  # the disk is full, or has no locks
             file = self._held.enter_context((self._folder / "write-turns.lock").open("ab"))
             while time.monotonic() < deadline:
                 with suppress(BlockingIOError):
-                    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, zlib.crc32(os.fsencode(event.path)))
+                    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, zlib.crc32(os.fsencode(path)))
                     return
                 time.sleep(POLL_S)

@@ -273,9 +273,9 @@ class OnOrch(CountsRanks, Accelerator):
     def wait_for_everyone(self) -> None:
         self.loops.epochs.end_if_left()
         if not (self.loops.counted is not None or self._is_writing or process_identity.is_alone()):
-            self.loops.write_turns.release()
-            orch_adapters.wait_for_main()
-            self.run.once(lambda: None)
+            with self.loops.write_turns.suspended():
+                orch_adapters.wait_for_main()
+                self.run.once(lambda: None)
 
     @property
     def is_main_process(self) -> bool:
@@ -337,8 +337,7 @@ class OnOrch(CountsRanks, Accelerator):
                 self._is_writing = False
 
         if not (self.loops.counted is not None or process_identity.is_alone() or is_for_main(frame)):
-            self.loops.write_turns.release()
-            self.run.once(write)
-            self.loops.write_turns.release()
+            with self.loops.write_turns.suspended():
+                self.run.once(write)
         elif self.run.is_main:
             write()

@@ -154,6 +154,10 @@ def every_worker_saves():
         os.mkdir("saving")
         time.sleep(0.05)  # a slow save
         os.rmdir("saving")
+        accelerator.wait_for_everyone()
+        if not os.path.exists(f"saved-{step}"):
+            time.sleep(0.05)  # long enough for another worker to make the same test
+            os.mkdir(f"saved-{step}")
 
 
 def limited_epochs():
