@@ -1,5 +1,6 @@
 """Tests of the registry of patches, and of its list in `orch doctor`."""
 
+import abc
 import json
 import pickle
 import re
@@ -62,3 +63,11 @@ def test_hooks_and_mixins_go_through_the_registry():
     """They replace no attribute of a module or class, so tests/integration/test_patches.py cannot see them."""
     files = (path for path in TREE.glob("plugins/*/orch_*/**/*.py") if "orch_testing" not in path.parts)
     assert [(path.name, found[0]) for path in files if (found := HOOKS.search(path.read_text()))] == []
+
+
+def test_a_mixin_fits_a_class_whose_first_base_is_abstract():
+    base = type("Base", (), {})
+    instance = type("Own", (abc.ABC, base), {"name": "own"})()
+    mixin = type("Mixin", (base,), {"name": "mixin"})
+    Patch("library.Base.__class__", reason="A test.").mix_in(instance, mixin)
+    assert (instance.name, super(mixin, instance).name) == ("mixin", "own")

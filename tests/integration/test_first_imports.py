@@ -70,3 +70,11 @@ def test_a_package_keeps_its_changes_to_the_arguments_under_orch_torchrun(tmp_pa
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode == 0, done.stderr
     assert seen(done.stdout + done.stderr) == [[rank, ["-m", "--for-library", "x"], None] for rank in (0, 1)]
+
+
+def test_a_forked_worker_runs_a_module_with_its_arguments(tmp_path):
+    (tmp_path / "train.py").write_text("import json, sys\nprint('sees', json.dumps(sys.argv[1:]))")
+    command = [sys.executable, "-m", "orch_core.cli.main", "run", "--workers=1", "--coordinators=1", "-m", "train", "x"]
+    env = os.environ | {"ORCH_HOME": str(tmp_path / "home")}
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert ["x"] in seen(done.stdout + done.stderr), done.stderr

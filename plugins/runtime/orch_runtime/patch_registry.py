@@ -79,7 +79,12 @@ class Patch:
         """Put the methods of `mixin` in front of those of an object's class. The target is ``CLASS.__class__``."""
         if not isinstance(instance, mixin):
             kind = type(instance)
-            self.set(instance, "__class__", type(kind.__name__, (mixin, kind), {"__module__": kind.__module__}))
+            names = {"__module__": kind.__module__}
+            try:
+                self.set(instance, "__class__", type(kind.__name__, (mixin, kind), names))
+            except TypeError:  # the first base decides the memory layout, which differs for `class Own(ABC, Trainer)`
+                layout = type(kind.__name__, (kind,), names)
+                self.set(instance, "__class__", type(kind.__name__, (layout, mixin, kind), names))
 
     def prepend(self, owner: Any, name: str, entry: object) -> None:
         """Put an entry first in a list such as ``sys.meta_path``."""
