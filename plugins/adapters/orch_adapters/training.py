@@ -224,7 +224,8 @@ class Training:
 
     def report_arrival(self, *, is_end: bool = False) -> None:
         """Warn about variables that a newly loaded state could not restore, and complete the main worker's duties."""
-        self.state.report_losses(self.session.warn)
+        if self.run.is_main or not self.session.resumed_at:  # a checkpoint also has what only the main worker needs
+            self.state.report_losses(self.session.warn)
         self.session.outputs.advance()
         self.reports.catch_up()
         self.main_statements.catch_up(self.warn, is_end=is_end and not self.is_stopped)

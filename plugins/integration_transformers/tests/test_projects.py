@@ -62,7 +62,7 @@ def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path
 def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path):
     failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="0", FOLDER="out/fixed")
     assert failed.code == 1
-    assert "the set-up of w0.2 has met this job's own files (OSError: the hub" in failed.output
+    assert "the set-up of w0.2 has stopped, perhaps because of this job's own files (OSError: the hub" in failed.output
     assert "w0.3 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
     assert "run --resume --job live" in failed.output
     ended = run_project(tmp_path, LOOP, options="--resume", FOLDER="out/fixed")

@@ -111,10 +111,11 @@ def _with_rank_zero(path: str, rank: str) -> Iterator[str]:
 
 
 def _group_test() -> str:
-    """Return the place and the text of the script's first line that asks `torch.distributed` for the rank, or ""."""
+    """Return the place and the text of a line of the script that asks `torch.distributed` for the rank, or ""."""
     main = vars(sys.modules["__main__"])
     functions = (getattr(value, "__module__", None) for name, value in main.items() if name == "main")
     packages = {name.partition(".")[0] for name in (main.get("__package__"), *functions) if name}
+    found = []
     for name, module in sorted(sys.modules.copy().items()):
         file = getattr(module, "__dict__", {}).get("__file__")
         if not isinstance(file, str) or is_orch_module(name):
@@ -122,5 +123,5 @@ def _group_test() -> str:
         if name.partition(".")[0] in packages or not is_installed_file(file):
             for number, line in enumerate(linecache.getlines(file), 1):
                 if GROUP_TEST.search(line):
-                    return f"{os.path.basename(file)}:{number} (`{line.strip()}`)"
-    return ""
+                    found.append(f"{os.path.basename(file)}:{number} (`{line.strip()}`)")
+    return max(found, key=lambda text: "== 0" in text, default="")

@@ -185,7 +185,9 @@ class ScriptOutputs:
             return
         if (paths := self._setup.hideable(error)) and self._retry.fail(error):
             self._stop()
-            text = f"the set-up of {self._setting.worker} has met this job's own files ({error})"
+            text = (
+                f"the set-up of {self._setting.worker} has stopped, perhaps because of this job's own files ({error})"
+            )
             print(f"orch: {text}. It runs once more, and will not see {listed(paths)}", file=sys.stderr, flush=True)
             self._restart(text)
 
