@@ -113,7 +113,7 @@ class OnOrch:
 
     @property
     def root_device(self) -> torch.device:
-        is_cpu = isinstance(self.accelerator, self._part("accelerators").CPUAccelerator)
+        is_cpu = type(self.accelerator) is self._part("accelerators").CPUAccelerator  # a subclass may use a device
         return torch.device("cpu") if is_cpu else self.run.device
 
     @property
