@@ -169,7 +169,8 @@ class Training:
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
     ) -> Generator[int]:
         """Return the job's loop over epochs. See :meth:`Run.epochs`."""
-        yield from self.session.epochs(count, steps, start, samples_read)
+        with self.main_statements.in_training():
+            yield from self.session.epochs(count, steps, start, samples_read)
         self.report_arrival(is_end=True)
 
     @property

@@ -51,6 +51,27 @@ def test_only_main_only_code_that_is_still_to_come_counts(execute, source, expec
 
 
 @pytest.mark.parametrize(
+    ("before", "statement", "identity"),
+    [
+        ("main = a.is_main_process", "if main and a.due: a.write()", {"main"}),
+        ("a.is_main_process = a.process_index == 0", "if a.is_main_process: a.write()", {"a"}),
+        ("import os", "if os.environ.get('RANK', '0') == '0': a.write()", {"os"}),
+        ("def first(): return a.is_main_process", "if first(): a.write()", {"first"}),
+        ("def is_main_process(): return a.get_rank() == 0", "if is_main_process(): a.write()", {"is_main_process"}),
+        ("def first():\n rank = a.get('RANK')\n return rank == 0", "main = first()\n if main: a.write()", {"main"}),
+        ("main = a.is_main_process", "if main: break", None),
+        ("pass", "if a.is_main_process: a.write()", None),
+    ],
+)
+def test_a_test_of_the_scripts_own_is_traced_if_its_statement_can_run_alone(execute, before, statement, identity):
+    found = []
+    source = f"{before}\nfor _ in train():\n {statement}"
+    execute(source, train=lambda: found.extend(sites.find(sys._getframe(1))) or [])
+    assert min(site.lines.start for site in found) > before.count("\n") + 1
+    assert [site.identity for site in found if site.is_traced] == ([identity] if identity else [])
+
+
+@pytest.mark.parametrize(
     ("source", "expected"),
     [
         ("batch = 8 // t.world_size\nif a.global_rank == 0: a.manual_seed(a.global_rank)", [4]),

@@ -58,6 +58,19 @@ def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path
     assert "main_only.py:16 (the weights have changed since)" in ended.output
 
 
+def test_saves_behind_a_variable_a_rank_or_a_helper_survive_kills(tmp_path):
+    ended = run_project(tmp_path, script := LOOP.with_stem("own_main_tests"), kills="w0@step-2 w0@row-1 w0@step-6")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))
+
+
+def test_a_save_whose_test_has_another_workers_answer_is_named(tmp_path):
+    ended = run_project(tmp_path, LOOP.with_stem("own_main_tests"), kills="w0@step-2", REPORTS="1")
+    (warning,) = ended.summary["warnings"]
+    assert "own_main_tests.py:21 (only its caller knows is_main)" in warning
+    assert sorted(path.name for path in tmp_path.glob("out/report*")) == ["report1.pt", "report2.pt"]
+
+
 @pytest.mark.proves("failed set-ups")
 def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path):
     failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="0", FOLDER="out/fixed")

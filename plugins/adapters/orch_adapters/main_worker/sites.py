@@ -1,6 +1,9 @@
 """The places at which the script's own source asks whether it is the main process.
 
 A test that guards nothing but console output does not count, and neither does code that the set-up has passed.
+
+The search only chooses where to look. A site is repeated if a worker has seen the script reach it, and its own test
+then decides what runs. A site that cannot be observed causes a pause and a warning.
 """
 
 import ast
@@ -8,7 +11,7 @@ import builtins
 import linecache
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from types import CodeType, FrameType
 from typing import Any
@@ -54,12 +57,14 @@ class Site:
     Attributes:
         name: The file's name in its package, which is the same on all hosts.
         lines: The lines on which it asks.
-        is_watched: Whether the adapters notice when it runs.
+        is_watched: Whether it asks the framework, so that the adapters notice when it runs.
         statement: What the main process runs for it, or None if that cannot run out of its context.
         in_training: Whether it certainly belongs to the training loop or to one of its hooks.
         hook_of: The name of the class in whose hook it is, or "".
         decorates: The name of that hook, if the site is its decorator.
         follows_training: Whether it comes after the training, in a function that is running.
+        is_traced: Whether it is an `if` with a test of the script's own, so that only its line shows when it runs.
+        identity: The variables through which such a test learns the process's rank.
     """
 
     file: str
@@ -71,6 +76,8 @@ class Site:
     hook_of: str
     decorates: str = ""
     follows_training: bool = False
+    is_traced: bool = False
+    identity: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
         return f"{self.name}:{self.lines.start}"
@@ -83,25 +90,33 @@ def find(frame: FrameType | None, methods: Iterable[CodeType] = ()) -> list[Site
     """
     running = {scope_of(one.f_code): one.f_lineno for one in script_frames(frame)}
     files, found = own_files(), list[Site]()
-    for file, module in sorted(files.items()):
-        if mentions(file, WATCHED | UNWATCHED | RANKS | SAVERS) and (tree := parsed(file)) is not None:
-            found += _sites_in(tree, file, module.count("."), running)
+    words = WATCHED | UNWATCHED | RANKS | SAVERS
+    helpers = {name for tree in _trees(files, words).values() for name in _helpers(tree)}
+    for file, tree in _trees(files, words | helpers).items():
+        found += _sites_in(tree, file, files[file].count("."), running, helpers)
     for code in methods:
         if code.co_filename not in files and (function := scope_of(code)) is not None:
-            found += _sites_in(function, code.co_filename, 2, running)
+            inner = _sites_in(function, code.co_filename, 2, running, set())
+            found += (replace(site, is_traced=False) for site in inner)
     return found
 
 
-def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int]) -> Iterator[Site]:
+def _trees(files: Iterable[str], words: Iterable[str]) -> dict[str, ast.Module]:
+    return {file: tree for file in sorted(files) if mentions(file, words) and (tree := parsed(file)) is not None}
+
+
+def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int], helpers: set[str]) -> Iterator[Site]:
     """Yield the outermost sites of `tree`. `running` has the present line of each function that is on the stack."""
-    aliases, short, covered = {*_aliases(tree)}, "/".join(file.split("/")[-1 - depth :]), range(0)
+    aliases, short, covered = {*_aliases(tree, helpers)}, "/".join(file.split("/")[-1 - depth :]), range(0)
     for node, outer in statements(tree):
         scope = next((one for one in reversed((*outer, node)) if isinstance(one, Function)), tree)
         line, name = running.get(scope), getattr(scope, "name", "")
+        if isinstance(scope, Function) and name in helpers and _is_test(scope):
+            continue  # its callers are the sites
         in_loop = any(line in lines_of(one) for one in outer if line and isinstance(one, ast.For | ast.While))
         is_past = (not name or name in SETUP_HOOKS) if line is None else node.lineno <= line
         is_hook = name.startswith("on_") and not END_HOOKS.match(name)
-        asked = _asked(node, aliases) | (names_in(header(node)) & SAVERS if is_hook else set())
+        asked = _asked(node, aliases, helpers) | (names_in(header(node)) & SAVERS if is_hook else set())
         if not asked or (is_past and not in_loop) or is_output(node) or node.lineno in covered:
             continue
         lines = range(node.lineno, max(node.lineno + 1, *(lines_of(part).stop for part in header(node))))
@@ -110,9 +125,18 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int]) 
         site = replace(site, follows_training=line is not None and not in_loop)
         if owner and isinstance(node, ast.FunctionDef) and node.args.args:
             site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
-        if site.is_watched and site.statement is not None:
+        elif isinstance(site.statement, ast.If) and not asked & WATCHED - aliases - helpers:
+            site = replace(site, is_watched=False, is_traced=True, identity=_holders(site.statement.test, asked))
+        if (site.is_watched or site.is_traced) and site.statement is not None:
             covered = lines_of(node if site.decorates else site.statement)
         yield site
+
+
+def _holders(test: ast.expr, names: set[str]) -> frozenset[str]:
+    """Return the variables in `test` that have one of `names`, or whose attributes or items have one."""
+    parts = (one for one in ast.walk(test) if isinstance(one, ast.Name | ast.Attribute | ast.Subscript | ast.Call))
+    variables = (inner for part in parts if names_in([part]) & names for inner in ast.walk(part))
+    return frozenset(one.id for one in variables if isinstance(one, ast.Name))
 
 
 def _call_of(method: ast.FunctionDef) -> ast.stmt:
@@ -187,31 +211,45 @@ def is_output(node: ast.stmt) -> bool:
     return False
 
 
-def _asked(node: ast.stmt, aliases: set[str]) -> set[str]:
+def _asked(node: ast.stmt, aliases: Set[str] = frozenset(), helpers: Set[str] = frozenset()) -> set[str]:
     if isinstance(node, ast.Assign | ast.Return) and names_in(header(node)) & {"world_size", "num_processes"}:
         return set()  # see `world_size`
     names = names_in(header(node)) - (set() if isinstance(node, Function | ast.If | ast.Expr) else {"rank_zero_only"})
     tests_rank = names & RANKS and re.search(
         r"([=!<]=|>|in) [^<>=]{0,6}0|not ", ", ".join(map(ast.unparse, header(node)))
     )
-    return names & (
-        WATCHED | UNWATCHED | (RANKS if tests_rank else set()) | (aliases if isinstance(node, ast.If) else set())
-    )
+    ranks, stored = RANKS if tests_rank else set(), aliases if isinstance(node, ast.If) else set()
+    return names & (WATCHED | UNWATCHED | ranks | stored | helpers)
 
 
-def _aliases(tree: ast.AST) -> Iterator[str]:
+def _helpers(tree: ast.AST) -> Iterator[str]:
+    """Yield the names of the functions and properties that only test for the main process."""
+    return (node.name for node, _ in statements(tree) if isinstance(node, Function) and _is_test(node))
+
+
+def _is_test(function: Function) -> bool:
+    """Return whether a function does no more than to return whether this is the main process."""
+    match [node for node in function.body if not isinstance(getattr(node, "value", None), ast.Constant)]:
+        case [*earlier, ast.Return(value) as last] if value and all(isinstance(one, ast.Assign) for one in earlier):
+            is_answer = isinstance(value, ast.Compare | ast.BoolOp | ast.UnaryOp | ast.Attribute)
+            names_rank = bool(names_in(earlier) & RANKS) and isinstance(value, ast.Compare)
+            return is_answer and (function.name in WATCHED or names_rank or bool(_asked(last) - UNWATCHED))
+    return False
+
+
+def _aliases(tree: ast.AST, helpers: Set[str]) -> Iterator[str]:
     """Yield the names that hold the answer, or that are None except on the main process."""
     assignments = [(node, outer) for node, outer in statements(tree) if isinstance(node, ast.Assign)]
     empty = {name_of(one) for node, _ in assignments if ast.unparse(node.value) == "None" for one in node.targets}
     for node, outer in assignments:
         targets = {name_of(one) for target in node.targets for one in getattr(target, "elts", [target])}
         if (
-            (_asked(node, set()) or (names_in([node.value]) & RANKS and "rank" in targets))
+            (_asked(node, helpers=helpers) or (names_in([node.value]) & RANKS and "rank" in targets))
             and not is_output(node)
             and not getattr(node.value, "keywords", ())
         ):
             yield from targets
-        elif any(isinstance(one, ast.If) and _asked(one, set()) for one in outer):
+        elif any(isinstance(one, ast.If) and _asked(one, helpers=helpers) for one in outer):
             yield from targets & empty
 
 

@@ -24,6 +24,7 @@ from torch import Tensor
 from orch_adapters import object_changes
 from orch_adapters.main_worker import sites
 from orch_adapters.main_worker.journal import Duty, journal_of
+from orch_adapters.main_worker.line_events import LineEvents
 from orch_adapters.main_worker.sites import Site
 from orch_adapters.main_worker.variables import MainVariables
 from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
@@ -47,8 +48,7 @@ PATCH = Patch(
     "transformers.TrainingArguments.{should_log,should_save,process_index}",
     "lightning.pytorch.Trainer.{is_global_zero,global_rank}",
     "lightning.pytorch.LightningModule.global_rank",
-    "sys.settrace",
-    reason="Notices where main-only code begins and ends, so that a new main worker can complete it.",
+    reason="Notices where main-only code begins, so that a new main worker can complete it.",
     off="--no-integrations",
 )
 HOOKS = Patch(
@@ -133,7 +133,8 @@ class MainStatements:
         self.log_position: Callable[[], int] = int
         self.at_log_position: Callable[[int | None], AbstractContextManager[object]] = nullcontext
         self.is_repeating = self.is_in_trial = False
-        self._at: dict[tuple[str, int], Site] = {}
+        self._at: dict[tuple[str, int], Site] = {}  # the watched and the traced sites, by file and line
+        self._lines = LineEvents((), (), self.note)
         self._noted: deque[_Noted] = deque(maxlen=MOST)
         self._asked_at: dict[Site, int] = {}  # the instruction with which each site asks first
         self._skipped: dict[str, list[int]] = {}  # by site: the first and the last step after which it was due
@@ -150,28 +151,46 @@ class MainStatements:
         in_use = {"", *(kind.__name__ for kind in kinds)}
         found = [] if self._session.folder is None else sites.find(sys._getframe(), self.library_methods)
         self.sites = [site for site in found if site.hook_of in in_use or (site.is_watched and not site.decorates)]
-        self._at = {(site.file, line): site for site in self.sites if site.is_watched for line in site.lines}
+        observed = [site for site in self.sites if site.is_watched or site.is_traced]
+        self._at = {(site.file, line): site for site in observed for line in site.lines}
+        self._trace({at for at, site in self._at.items() if site.is_traced})
         for site, kind in product(self.sites, kinds):
             if kind.__name__ == site.hook_of and site.decorates in vars(kind):
                 HOOKS.set(kind, site.decorates, self._observed(site, vars(kind)[site.decorates]))
         self._session.set_main_duties(MainDuties.TRAINING if self.sites else MainDuties.END)
 
+    def _trace(self, lines: set[tuple[str, int]]) -> None:
+        names = sites.own_files()
+        modules = [vars(sys.modules[names[file]]) for file in {file for file, _ in lines}]
+        self._lines = LineEvents(lines, modules, functools.partial(self.note, is_traced=True))
+        self._lines.install()
+
     # ---------------------------------------------------------------- while the script runs
 
-    def note(self, frame: FrameType) -> None:
-        """Handle a question for the main process that `frame` asks."""
+    @contextmanager
+    def in_training(self) -> Iterator[None]:
+        """Run the training loop in this context."""
+        self._lines.start()
+        try:
+            yield
+        finally:
+            self._lines.stop()
+
+    def note(self, frame: FrameType, *, is_traced: bool = False) -> None:
+        """Handle a question for the main process that `frame` asks the framework, or a traced line that it reaches."""
         site = self._at.get((frame.f_code.co_filename, frame.f_lineno))
         if (
             site is None
+            or site.is_traced != is_traced
             or not self._is_between_steps
             or self._asked_at.setdefault(site, frame.f_lasti) != frame.f_lasti
         ):
             return
         duty = self._journal.next_duty(str(site))
         if self._session.is_main:
-            if site.statement is not None and sys.gettrace() is None:  # neither a debugger nor another site traces
+            if site.statement is not None and self._lines.can_trace:  # neither a debugger nor another site traces
                 self._enter(duty)
-                _after(frame, site.statement, functools.partial(self._complete, duty))
+                self._lines.follow(frame, sites.lines_of(site.statement), functools.partial(self._complete, duty))
         else:
             variables = named_variables(frame, _variables_of(site))
             self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables)
@@ -217,6 +236,7 @@ class MainStatements:
 
     def pass_step(self) -> None:
         """Record that all code before the present step has run."""
+        self._lines.stop()
         if self._running is not None:  # an exception has left it
             self._leave()
         if self.sites:
@@ -244,6 +264,7 @@ class MainStatements:
     def after_exchange(self) -> None:
         """Forget the statements before this step. If it had no main worker, nobody can run them any more."""
         self._main = self._session.main_worker
+        self._lines.start()
         for noted in self._noted:
             self._skipped.setdefault(str(noted.site), [noted.duty.step, 0])[1] = noted.duty.step
         self._noted.clear()
@@ -303,6 +324,7 @@ class MainStatements:
             elif type(value) is dict and all(id(one) in known or can_send(one, SENT_BYTES) for one in value.values()):
                 values[name] = {key: one for key, one in value.items() if id(one) not in known}  # a hook's keywords
                 objects |= {(name, key): known[id(one)] for key, one in value.items() if id(one) in known}
+        obstacles += [f"only its caller knows {name}" for name in sorted(noted.site.identity & values.keys())]
         where = {"duty": (*noted.duty,), "site": str(noted.site), "module": noted.module, "scope": noted.scope}
         return where | {**noted.context, "earlier": earlier, "values": values, "objects": objects, "why": obstacles}
 
@@ -343,7 +365,8 @@ class MainStatements:
                 f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
                 f"writes {files}: they may be incomplete up to step {step}"
             )
-        unwatched = [site for site in self.sites if not (site.is_watched or site.follows_training)]
+        seen = {site for site in self.sites if site.is_watched or (site.is_traced and self._lines.can_trace)}
+        unwatched = [site for site in self.sites if not (site in seen or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
         certain = [str(site) for site in unwatched if site.in_training]
         for due in [one for one in received["due"] if self._journal.is_missing(Duty(*one["duty"]))]:
@@ -430,26 +453,6 @@ def _variables_of(site: Site) -> frozenset[str]:
 def _block_name(duty: Duty) -> str:
     site, _, count = duty.name.rpartition(" ")
     return site if count == "1" else f"{site} (call {count})"
-
-
-def _after(frame: FrameType, statement: ast.stmt, done: Callable[[], None]) -> None:
-    """Call `done` when `frame` has left `statement` without an exception."""
-    lines, last_event = sites.lines_of(statement), ""
-
-    def trace(frame: FrameType, event: str, _: object) -> Any:
-        nonlocal last_event
-        if event == "return" or frame.f_lineno not in lines:
-            sys.settrace(None)
-            frame.f_trace = None
-            if last_event != "exception":
-                done()
-                frame.f_locals  # noqa: B018 - Python copies this back now, and `done` may have emptied it
-            return None
-        last_event = event
-        return trace
-
-    frame.f_trace = trace
-    PATCH.hook(sys.settrace, lambda *_: None)
 
 
 def _fail(places: Sequence[str]) -> None:

@@ -1,0 +1,99 @@
+"""The lines and the ends of statements that a script's thread reports."""
+
+import os
+import sys
+import threading
+
+import pytest
+import torch
+
+from orch_adapters.main_worker import line_events
+from orch_adapters.main_worker.line_events import LineEvents
+from orch_runtime.api.training import named_variables
+
+SOURCE = """\
+def helper():
+    return 2
+
+def script(between):
+    kept = 1
+    between()
+    if kept:
+        kept += helper()
+        between()
+    kept += 1
+    return kept
+"""
+
+
+@pytest.fixture
+def watch():
+    """Provide a function that starts to report lines of SOURCE, and returns the script and the observer."""
+    before, made = sys.gettrace(), []
+
+    def watch(lines, reached):
+        sys.settrace(None)
+        exec(compile(SOURCE, "script.py", "exec"), names := {})
+        made.append(events := LineEvents({("script.py", line) for line in lines}, [names], reached))
+        events.install()
+        events.start()
+        return names["script"], events
+
+    yield watch
+    for events in made:
+        events.stop()
+    for tool in line_events.SPARE_TOOLS if line_events.MONITORING else ():
+        line_events.MONITORING.free_tool_id(tool)
+    sys.settrace(before)
+
+
+def test_lines_are_reported_until_the_stop_and_reading_variables_leaves_them_intact(watch):
+    seen = []
+    script, events = watch([2, 7], lambda frame: seen.append((frame.f_lineno, named_variables(frame, ["kept"]))))
+    assert script(int) == script(events.stop) == 4
+    assert seen == [(7, {"kept": 1}), (2, {})]
+
+
+def test_a_modules_call_is_not_traced_and_the_lines_after_it_are_reported(watch):
+    class Evaluated(torch.nn.Module):
+        def forward(self):
+            seen.append(sys.gettrace())
+
+    seen = []
+    script, _ = watch([7, 10], lambda frame: seen.append(frame.f_lineno))
+    script(Evaluated())
+    assert seen == [None, 7, None, 10]
+
+
+def test_a_followed_statement_hides_its_lines_and_ends_before_the_next_one(watch):
+    def reached(frame):
+        seen.append(frame.f_lineno)
+        if frame.f_lineno == 7:
+            events.follow(frame, range(7, 10), lambda: seen.append("done"))
+
+    seen = []
+    script, events = watch([2, 7, 10], reached)
+    assert script(int) == 4
+    assert seen == [7, "done", 10]
+
+
+def test_a_statement_that_raises_is_not_done(watch):
+    seen = []
+    script, events = watch([7], lambda frame: events.follow(frame, range(7, 10), lambda: seen.append("done")))
+    with pytest.raises(IndexError):
+        script([0].pop)
+    assert seen == []
+    script(int)
+    assert seen == ["done"]
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_other_threads_and_forked_processes_report_nothing(watch):
+    seen = []
+    script, _ = watch([7], seen.append)
+    (thread := threading.Thread(target=script, args=[int])).start()
+    thread.join()
+    if not (child := os.fork()):
+        script(int)
+        os._exit(len(seen) + (sys.gettrace() is not None))
+    assert (os.waitpid(child, 0)[1], seen) == (0, [])
