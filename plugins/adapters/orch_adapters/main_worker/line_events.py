@@ -146,5 +146,5 @@ def _nested(code: CodeType) -> Iterator[CodeType]:
 
 
 def _refresh_variables(frame: FrameType) -> None:
-    """Fill the copy of a frame's variables, which Python writes back after a trace function. Reading them empties it."""
+    """Refill the copy of a frame's variables, which reading empties and Python writes back after a trace function."""
     frame.f_locals  # noqa: B018 - the access has the effect
