@@ -1,7 +1,9 @@
 """Tests of what happens to a script's files when its code runs again. Each `with job.worker()` is one process."""
 
+import gc
 import glob
 import gzip
+import lzma
 import os
 import shutil
 import subprocess
@@ -10,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
@@ -27,6 +30,7 @@ class Job:
     def __init__(self, folder):
         self.folder, self.warnings, self.started_at, self.resume = folder, [], time.time(), ()
         self.step, self.is_training, self.lives = 0, False, 0
+        self.options = {}
 
     @contextmanager
     def worker(self, slot="w0", *, is_killed=False, is_adapted=True):
@@ -36,7 +40,7 @@ class Job:
         self.lives, self.is_training = self.lives + 1, False
         setting = SimpleNamespace(
             folder=self.folder,
-            spec=JobSpec(name=self.folder.name, script="train.py", resume=self.resume),
+            spec=JobSpec(name=self.folder.name, script="train.py", resume=self.resume, **self.options),
             started_at=self.started_at,
             worker=f"{slot}.{self.lives}",
             local_rank=0,
@@ -402,6 +406,103 @@ def test_a_resume_removes_the_row_of_a_stopped_epoch_unless_others_follow(job, l
     assert (read("epochs"), len(job.warnings)) == (expected, bool(later))
 
 
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda: append("rows", "1\n2\n3\n"),
+        lambda: (append("rows", "1\n"), subprocess.run("echo foreign >> rows", shell=True, check=True)),
+        lambda: append("rows", "") or Path("rows").write_bytes(lzma.compress(b"1").replace(b"\n", b"")),
+    ],
+    ids=["collected", "foreign", "compressed"],
+)
+def test_a_resume_keeps_and_names_more_than_a_row_from_the_stop(job, write):
+    with job.worker(is_adapted=False) as outputs:
+        job.train()
+        outputs.stop_epoch()
+        write()
+    written = Path("rows").read_bytes()
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.train()
+    assert Path("rows").read_bytes() == written
+    assert job.warnings == ["rows also has the lines that the script appended when the job was stopped"]
+
+
+def test_a_set_up_that_rotates_its_backup_again_keeps_the_earlier_experiment(job):
+    os.mkdir("out")
+    Path("out/model").write_text("last week")
+    job.started_at += 1
+    for text in ("first", "second", "third"):
+        with job.worker(is_killed=True):
+            shutil.rmtree("out.bak", ignore_errors=True)
+            os.rename("out", "out.bak")
+            os.mkdir("out")
+            job.train()
+            Path("out/model").write_text(text)
+    assert (read("out/model"), read("out.bak/model")) == ("third", "last week")
+
+
+def test_a_folder_that_a_set_up_has_filled_and_renamed_is_no_backup(job):
+    for name in ("first", "second"):
+        with job.worker(is_killed=True):
+            shutil.rmtree("data", ignore_errors=True)
+            subprocess.run(f"mkdir new && touch -d 2020-01-01 new/{name} new", shell=True, check=True)
+            os.rename("new", "data")
+            job.train()
+    assert (os.listdir("data"), job.warnings) == (["second"], [])
+
+
+def test_a_log_beside_the_checkpoints_is_continued(job):
+    job.options = {"checkpoint": os.path.abspath("runs")}
+    for row in ("1\n", "2\n"):
+        with job.worker(is_killed=True):
+            os.makedirs("runs/job", exist_ok=True)
+            Path("runs/job/log.json").unlink(missing_ok=True)
+            Path("runs/job/log.json").write_text("header\n")
+            job.train()
+            append("runs/job/log.json", row)
+    assert (read("runs/job/log.json"), job.warnings) == ("header\n1\n2\n", [])
+
+
+@pytest.mark.parametrize("buffering", [0, -1])
+def test_an_open_log_without_a_known_object_is_continued(job, buffering, monkeypatch):
+    monkeypatch.setattr(gc, "get_objects", list)  # as after gc.freeze()
+    for row in (b"1\n", b"2\n"):
+        with job.worker(is_killed=True), open("log", "wb", buffering) as log:
+            job.train()
+            log.write(row)
+            log.flush()
+            job.train()
+    assert (read("log"), job.warnings) == ("1\n2\n", [])
+
+
+def test_both_versions_of_a_memory_map_that_training_fills_are_kept_and_named(job):
+    for index in range(2):
+        with job.worker(is_killed=True):
+            losses = np.memmap("losses", "u1", "w+", shape=2)
+            losses.flush()
+            os.utime("losses", (0, 0))  # the clock of files is coarse
+            job.train()
+            losses[index] = 7
+            job.train()
+            del losses
+    assert [Path(name).read_bytes() for name in ("losses.earlier-1", "losses")] == [b"\7\0", b"\0\7"]
+    assert "losses.earlier-1" in job.warnings[0]
+
+
+def test_the_deletion_of_many_older_files_does_not_read_the_record_for_each(job, monkeypatch):
+    os.mkdir("cache")
+    for number in range(50):
+        Path(f"cache/{number}").touch()
+    now, readings = time.time() + 1, []
+    with job.worker() as outputs:
+        monkeypatch.setattr(time, "time", lambda: now)
+        monkeypatch.setattr(outputs._record, "refresh", lambda: readings.append(now))
+        shutil.rmtree("cache")
+        assert len(readings) == 1
+        job.train()
+
+
 @pytest.mark.parametrize("is_made_in_setup", [False, True])
 def test_a_second_output_folder_is_named(job, is_made_in_setup):
     folders = ["runs/20200101-0000", time.strftime("runs/%Y%m%d-%H%M", time.localtime(time.time() + 120))]
@@ -421,10 +522,12 @@ def test_the_end_of_a_stopped_epoch_can_create_its_folder_again(job):
             job.train()
             if text == "half":
                 outputs.stop_epoch()
-            with outputs.for_job():
-                os.makedirs("epoch-0")
-                Path("epoch-0/model").write_text(text)
-                Path(f"epoch-0/{text}").touch()
+            os.makedirs("epoch-0")
+            assert os.listdir("epoch-0") == [] or read("epoch-0/model") == "half"
+            Path("epoch-0/model").write_text(text)
+            Path(f"epoch-0/{text}").touch()
+            with pytest.raises(FileExistsError):
+                os.mkdir("epoch-0")
         job.start_again(resumes=True)
     assert (sorted(os.listdir("epoch-0")), read("epoch-0/model")) == (["half", "model", "whole"], "whole")
 

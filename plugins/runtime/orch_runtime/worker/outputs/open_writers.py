@@ -7,7 +7,7 @@ import os
 import stat
 import time
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -27,11 +27,12 @@ def open_for_writing() -> dict[int, str]:
 
 
 class OpenWriters:
-    """The script's file objects that stay open between steps."""
+    """The script's files that stay open between steps, and the objects that buffer them."""
 
     def __init__(self) -> None:
         self._files: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._sizes: dict[str, int] = {}
+        self._unbuffered: dict[int, tuple[str, os.stat_result]] = {}  # the descriptors without a known object
         self._opened: dict[str, int] = {}  # paths that may have an unknown object, with their size at the opening
         self._searches, self._next_search_at = 0, 0.0
 
@@ -42,24 +43,29 @@ class OpenWriters:
         self._opened[path] = size
 
     def find(self) -> None:
-        """Find the objects of the newly opened files that are still open."""
+        """Find the newly opened files that are still open, and their objects."""
         opened, self._opened = self._opened, {}
-        if not opened:
+        if not opened or len(self._files) + len(self._unbuffered) >= FILES_KEPT:
             return
         wanted = {number: path for number, path in open_for_writing().items() if path in opened}
+        self._sizes |= {path: opened[path] for path in wanted.values()}
+        if wanted and (self._searches < FREE_SEARCHES or time.monotonic() >= self._next_search_at):
+            self._find_objects(wanted)
+        for number, path in wanted.items():
+            if path not in self.buffered:  # as with `numpy.memmap`, or after `gc.freeze()`
+                with suppress(OSError):
+                    self._unbuffered[number] = path, os.fstat(number)
+
+    def _find_objects(self, wanted: Mapping[int, str]) -> None:
         began = time.monotonic()
-        is_affordable = self._searches < FREE_SEARCHES or began >= self._next_search_at
-        if not (wanted and is_affordable and len(self._files) < FILES_KEPT):
-            return
         for one in [one for one in gc.get_objects() if type(one) in BUFFERED or type(one) is io.TextIOWrapper]:
             with suppress(OSError, ValueError):
                 if type(getattr(one, "buffer", one)) in BUFFERED and one.fileno() in wanted:
-                    path = self._files[one] = wanted[one.fileno()]
-                    self._sizes[path] = opened[path]
+                    self._files[one] = wanted[one.fileno()]
         self._searches, self._next_search_at = self._searches + 1, began + (time.monotonic() - began) / SEARCH_SHARE
 
     def flush(self) -> list[str]:
-        """Flush the files, and return those whose size has changed since the last call."""
+        """Flush the files, and return those that have changed since the last call."""
         before, self._sizes = self._sizes, {}
         for file, path in [*self._files.items()]:
             if _is_closed(file):
@@ -68,8 +74,24 @@ class OpenWriters:
             with suppress(OSError, ValueError):
                 file.flush()
                 self._sizes[path] = os.fstat(file.fileno()).st_size
-        closed = {path: size_of(path) for path in before.keys() - self._sizes.keys()}
-        return [path for path, size in (self._sizes | closed).items() if size != before.get(path, size)]
+        touched = self._check_unbuffered()
+        sizes = self._sizes | {path: size_of(path) for path in before.keys() - self._sizes.keys()}
+        return [path for path, size in sizes.items() if size != before.get(path, size) or path in touched]
+
+    def _check_unbuffered(self) -> set[str]:
+        """Record the sizes of the files without an object, and return those that have been written in place."""
+        earlier, self._unbuffered, touched = self._unbuffered, {}, set()
+        for number, (path, before) in earlier.items():
+            with suppress(OSError):  # closed
+                if os.path.samestat(before, now := os.fstat(number)):
+                    self._unbuffered[number], self._sizes[path] = (path, now), now.st_size
+                    touched.update([path] if now.st_mtime_ns != before.st_mtime_ns else [])
+        return touched
+
+    @property
+    def buffered(self) -> set[str]:
+        """The open files whose objects are known."""
+        return {*self._files.values()}
 
     @property
     def sizes(self) -> dict[str, int]:

@@ -43,7 +43,7 @@ class Use(IntFlag):
     MOVED_AT_END = auto()  # the new name of training's output
     REWRITTEN = auto()  # a log that training itself begins anew from time to time
     CREATED_AT_STOP = auto()  # a folder, by the end of an epoch that the resumed job runs again
-    CREATED_AGAIN = auto()
+    MOVED_IN_SETUP = auto()  # the new name of something that is older than the job
 
 
 class Provisional(NamedTuple):

@@ -1,9 +1,11 @@
 """The preservation of training's files while the script's set-up runs, as it does again on each new worker.
 
 Every call has its usual effect. A file that training has written is set aside before a call deletes or overwrites it,
-and put back when the set-up ends. All other files, such as those in a scratch folder, are left to the script.
+and put back when the set-up ends. So is a backup of older files that an earlier set-up has made by renaming them. All
+other files, such as those in a scratch folder, are left to the script.
 """
 
+import math
 import os
 import sys
 import time
@@ -16,9 +18,17 @@ from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
 from orch_runtime.worker.outputs.hidden_paths import HiddenPaths
 from orch_runtime.worker.outputs.open_writers import size_of
-from orch_runtime.worker.outputs.output_record import PATHS_KEPT, OutputRecord, Use, folders_above, is_within
+from orch_runtime.worker.outputs.output_record import (
+    CLOCK_LAG_S,
+    PATHS_KEPT,
+    OutputRecord,
+    Use,
+    folders_above,
+    is_within,
+)
 
 DESTRUCTIVE = (Operation.TRUNCATE, Operation.REMOVE, Operation.RENAME)
+REFRESH_S = 1.0  # the longest time for which files older than the last reading of the record cause no new one
 
 
 class RepeatedSetup:
@@ -38,11 +48,17 @@ class RepeatedSetup:
         self._read: set[str] = set()
         self._changed: set[str] = set()
         self._appended: dict[str, int] = {}  # the earlier sizes of the job's files
+        self._backups = {*record.paths(Use.MOVED_IN_SETUP)}  # of earlier set-ups
+        self._refreshed_at = 0.0
 
     def is_output(self, path: str) -> bool:
-        """Return whether the job's training has written `path`."""
-        self._record.refresh()
-        return self._record.is_output(path, self.began_at)
+        """Return whether the job's training has written `path`, or an earlier set-up has backed it up."""
+        now = time.time()
+        if now > self._refreshed_at + REFRESH_S or _changed_at(path) >= self._refreshed_at - CLOCK_LAG_S:
+            self._refreshed_at = now
+            self._record.refresh()
+        is_backup = not self._backups.isdisjoint((path, *folders_above(path))) and path not in self._changed
+        return is_backup or self._record.is_output(path, self.began_at)
 
     def observe(self, event: FileEvent) -> None:
         path, operation = event.path, event.operation
@@ -102,6 +118,8 @@ class RepeatedSetup:
         moved = [path for path in files_in(event.source) if path not in self._changed and self.is_output(path)]
         for path in moved:
             self._keeper.keep(path, (clash := self._clash(path)), copies=clash is Clash.CONTINUE)
+        if not moved and _changed_at(event.source) < self._record.began_at - CLOCK_LAG_S:
+            self._record.add(event.path, Use.MOVED_IN_SETUP)
         if moved:
             self._warn(f"a repeated set-up has moved {shown(event.source)} to {shown(event.path)}; both are kept")
 
@@ -156,3 +174,11 @@ class RepeatedSetup:
         self._keeper.keep(path, self._clash(path) if self.is_output(path) else clash)
         if event.operation is not Operation.REMOVE:
             os.unlink(path)
+
+
+def _changed_at(path: str) -> float:
+    """Return the Unix time at which a path was last written or renamed, or infinity if it does not exist."""
+    try:
+        return os.lstat(path).st_ctime
+    except OSError:
+        return math.inf

@@ -1,6 +1,7 @@
 """A worker's watch over the files that its script writes, from the script's first line to its last."""
 
 import os
+import re
 import sys
 import threading
 import time
@@ -12,6 +13,7 @@ from typing import NoReturn
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
+from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.differences import listed
@@ -26,6 +28,7 @@ from orch_runtime.worker.outputs.training_writes import ScriptPosition, Training
 from orch_runtime.worker.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
+STORED = re.compile(rf"\.?[0-9a-f]{{11}}-|{POOL.rstrip('/')}(/|$)")  # a run's checkpoints and records, and the pool
 CHECKED_STEPS = (100, 10_000)  # at which the main worker looks for other writers, so that the user learns of them early
 
 
@@ -132,7 +135,9 @@ class ScriptOutputs:
         self._report(text)
 
     def _is_own(self, path: str) -> bool:
-        return any(is_within(path, folder) for folder in (self._store, *self._folders))
+        """Return whether `path` is orch's. The checkpoints may be in the script's own output folder."""
+        is_stored = path == self._store or STORED.match(path.removeprefix(f"{self._store}/")) is not None
+        return is_stored or any(is_within(path, folder) for folder in self._folders)
 
     # ---------------------------------------------------------------- the set-up
 

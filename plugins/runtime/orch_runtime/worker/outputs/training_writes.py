@@ -44,14 +44,15 @@ class TrainingWrites:
         self._position, self._warn = position, warn
         self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
         self.manner = Use.DIRECT | Use.UNWATCHED
-        self.stopped_epoch = StoppedEpoch(record, keeper, writers, warn)
+        self.stopped_epoch = StoppedEpoch(record, writers, warn)
         self._unopened_logs = {
             path for path, use in self.earlier.items() if use & (Use.HELD | Use.LOG) and Use.REWRITTEN not in use
         }
 
     def begin(self) -> None:
-        """Count the open binary files as training's, because a compressor may keep all that training writes."""
-        for path in self._writers.sizes:
+        """End the set-up. Open binary files count as training's, because a compressor may keep all that it gets."""
+        self.stopped_epoch.allow_folders()
+        for path in self._writers.buffered:
             if os.path.isfile(path) and not is_text(path):
                 self._record.add(path, Use.WRITTEN | Use.HELD)
 
@@ -70,12 +71,9 @@ class TrainingWrites:
             case Operation.MAKE_FOLDER:
                 if self.stopped_epoch.is_running and not os.path.lexists(path):
                     self._record.add(path, Use.CREATED_AT_STOP)
-                elif is_script and not self.manner:  # in `run.once`, while no other worker uses the folder
-                    self.stopped_epoch.make_room(path)
                 if not is_within(self._record.root, path):
                     self._record.add(path, Use.FOLDER if os.path.lexists(path) else Use.WRITTEN | Use.CREATED)
             case _:
-                self.stopped_epoch.note_write(path)
                 use = self._in_training(event) if self._position.is_training() else self._at_end(event)
                 use |= Use.NONE if os.path.lexists(path) else Use.CREATED
                 use |= Use.LOG if event.operation is Operation.APPEND else Use.NONE
