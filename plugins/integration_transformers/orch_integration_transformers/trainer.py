@@ -89,7 +89,7 @@ class Job:
         self._continues_other = continues_other  # the script resumes from a checkpoint of the Trainer's
         self._epochs: Generator[int] | None = None
         self.epoch: int | None = None  # the job's present one; None: there are no more
-        self.has_begun = self.is_writing = self.is_padding = False
+        self.has_begun = self.is_writing = self.is_padding = self.is_exhausted = False
         self.evaluation: Any = None
 
     def begin(self) -> None:
@@ -246,6 +246,8 @@ class Handler(CallbackHandler):
 
         An epoch has no batch if, for example, the job resumes at its end. After a stop, the resumed job runs them.
         """
+        if self.job.is_exhausted:  # the Trainer's checkpoints record this flag, which only orch has set
+            control.should_epoch_stop = self.job.is_exhausted = False
         if self.job.training.session.is_epoch_interrupted:
             return control
         control.should_training_stop &= self.job.loader.newest is not None
@@ -333,7 +335,7 @@ class OnOrch(Evaluates):
 
     def get_batch_samples(self, epoch_iterator: Any, *args: Any, **options: Any) -> tuple[list[Placeholder], None]:
         if (batch := next(epoch_iterator, None)) is None:
-            self.control.should_epoch_stop = True
+            self.control.should_epoch_stop = self._orch.is_exhausted = True
             return [], None
         count, numbers = self._orch.training.micro_batches, range(self.args.gradient_accumulation_steps)
         return [Placeholder(batch, number, is_padding=number >= count) for number in numbers], None
