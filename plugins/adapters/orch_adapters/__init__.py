@@ -19,12 +19,14 @@ The adapters do not infer from a script's settings what its batches, losses and 
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
+from orch_adapters.iterator_positions import idle_iterators
 from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
 from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle
 from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
+from orch_adapters.main_worker.sites import is_output
 from orch_adapters.main_worker.statements import is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
@@ -76,8 +78,10 @@ __all__ = [
     "decide",
     "fingerprints",
     "from_main",
+    "idle_iterators",
     "install_setup",
     "is_from_earlier_release",
+    "is_output",
     "is_own",
     "is_own_module",
     "is_repeating",

@@ -233,13 +233,32 @@ class CustomLoop(AdapterLoop):
             training.run.log(loss=self._shown * float(self._loss.detach()))
         self._run_undivided(trip, run, self._loss)
         training.close_step()
-        if self._samples and self._loss is not None:
+        if self._samples and (obstacle := self._obstacle()):
+            training.keep_whole(obstacle)
+        elif self._samples and self._loss is not None:
             assert self._before is not None
             after, changed = Snapshot(training.objects), self._before.changes()
             training.objects.changing |= changed.keys()
             self._before.restore(changed)
             training.run_trial(self._samples, self._try)
             after.restore(after.changes())
+
+    def _obstacle(self) -> str:
+        """Return what the script has done in this step that a divided batch would get wrong, or "".
+
+        This is called within the script's backward pass.
+        """
+        assert self._body is not None
+        if iterators := self._training.read_iterators():
+            return f"the loss reads the iterator {iterators}"
+        callers = script_frames(sys._getframe())
+        for frame in callers[: callers.index(self._body.frame) + 1] if self._loss is not None else ():
+            for name, value in sorted(named_variables(frame, variable_liveness.read_before(frame)).items()):
+                is_counter = name in self._body.targets and isinstance(value, int)
+                is_of_batch = name in self._temporaries if frame is self._body.frame else isinstance(value, Tensor)
+                if is_of_batch and not is_counter:
+                    return f"line {frame.f_lineno} reads {name} before the call that has the backward pass"
+        return ""
 
     def _compute_parts(self, trip: Iteration, run: Callable[[], None]) -> None:
         """Compute this worker's shards of a divided batch, then apply the merged outcome of all shards.

@@ -23,7 +23,7 @@ import random
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
 from types import (
@@ -332,8 +332,8 @@ class _Walk:
         elif isinstance(value, torch.optim.lr_scheduler.LRScheduler) or self._objects.follows(value):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
             self._attributes(path, value)
-        elif is_own(kind) or not _is_private(path):  # libraries keep handles and caches in private attributes
-            entries[path] = Entry(Kind.OPAQUE, value)
+        elif is_own(kind) or not _is_private(path[:-1] if isinstance(value, Iterator) else path):
+            entries[path] = Entry(Kind.OPAQUE, value)  # libraries keep handles and caches in private attributes
 
     def _items(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
         self.table.holders[path] = holder

@@ -23,6 +23,7 @@ from torch.utils.data import Dataset
 
 from orch_adapters import merge_rules, object_changes
 from orch_adapters.evidence import FIRST_TRIALS, MAX_ATTEMPTS, Division, Evidence, Span, graph_checksum
+from orch_adapters.iterator_positions import advanced, idle_iterators
 from orch_adapters.job_setup import end_setup
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
@@ -31,7 +32,7 @@ from orch_adapters.micro_batches import IndexedMicroBatches, StreamMicroBatches,
 from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens, declared_rules, in_sequence, joined, summed
 from orch_adapters.script_state import ScriptState, listed
-from orch_adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
+from orch_adapters.script_variables import Path, ScriptObjects, Table, is_own, scopes_of
 from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
@@ -97,6 +98,7 @@ class Training:
         self._warned: set[str] = set()
         self._graphs: set[int] = set()
         self._step_passes: dict[Selection, StepPass] = {}  # of a step that has a trial
+        self._iterators: tuple[Table, Mapping[Path, object]] = Table(), {}  # at the start of such a step
         self._opened = 0  # steps, in this process
         self._loader: MicroBatchLoader | None = None
         self._carried: Carried | None = None
@@ -153,6 +155,7 @@ class Training:
         self.state.begin()
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
+        self.shares_evaluations = not self.main_statements.may_test_rank_unseen
         end_setup(self.session)
         self._carried = self.run.carry(outcomes=None)
         prepared.internal |= {
@@ -340,7 +343,7 @@ class Training:
             (piece.micro_batch, loss, self._sendable(one.results), one.changes, dict(one.counts))
             for piece, loss, one in zip(pieces, losses, found, strict=True)
         ]
-        self._carried.outcomes = weight, rows, sorted(self._graphs)
+        self._carried.outcomes = weight, rows, sorted(self._graphs), self.read_iterators()
         self._graphs = set()
 
     def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
@@ -363,16 +366,22 @@ class Training:
         division, sent = self.division, [shard["outcomes"] for shard in self._carried if shard["outcomes"] is not None]
         self._carried.outcomes = None
         self.close_step()
-        total = sum(weight for weight, _, _ in sent)
+        total = sum(weight for weight, *_ in sent)
         parts: dict[int, list[Outcome]] = defaultdict(list)
-        for weight, rows, graphs in sent:
+        for weight, rows, graphs, _ in sent:
             self.evidence.add_graphs(graphs)
             for number, loss, results, *rest in rows:
                 weighted = loss if loss is None or weight == total else loss * weight / total if weight else 0.0
                 parts[number].append(Outcome(weighted, self._without_unsendable(results), *rest))
         changed = {path for own in parts.values() for one in own for path in one.changes}
         self.objects.changing |= changed
-        if samples:
+        if iterators := max((names for *_, names in sent), default=""):
+            self.keep_whole(f"the loss reads the iterator {iterators}")
+            self.session.warn(
+                f"the loss reads the iterator {iterators}, which advances only on the worker that computes a step and "
+                f"begins anew in a new one, so the weights may differ: put its samples into the training data set"
+            )
+        elif samples:
             self.run_trial(samples, run_pieces)
         is_plain = not changed and all(
             one.loss is not None and not one.results for own in parts.values() for one in own
@@ -425,6 +434,7 @@ class Training:
         the step's passes.
         """
         loader, evidence, step = self._loader, self.evidence, self.run.step
+        self._iterators = Table(), {}
         assert loader is not None
         if max(self.run.shards, self.ranks) == 1 or not evidence.wants_trial(step):
             return []
@@ -438,8 +448,23 @@ class Training:
             return []
         if not evidence.attempts:
             self._announce_trials()
+        if marks := idle_iterators(table := self.objects.table()):
+            self._iterators = table, marks
         samples = loader.samples(self.session.batch_start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
+
+    def read_iterators(self) -> str:
+        """List the script's iterators that have advanced in this step so far, if a trial is due."""
+        return listed(advanced(*self._iterators))
+
+    def keep_whole(self, obstacle: str) -> None:
+        """Stop dividing batches, in place of the trial that is due. All workers must call this."""
+        if self.evidence.division(len(self.sizes), self.run.shards) is not Division.NONE and not self.ranks:
+            self.session.warn(f"{obstacle}, so the results up to step {self.run.step} may differ from plain Python's")
+        self.evidence.rule_out(obstacle)
+        self._step_passes = {}
+        if not self.ranks:
+            self.report_obstacle(obstacle, remedy="they add safety but no speed")
 
     def _keep_for_trial(self, pieces: Sequence[Piece], found: list[Outcome]) -> None:
         """Record the pass that has just run, in case the step's trial needs the results of the same samples."""
@@ -513,7 +538,7 @@ class Training:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._evidence = defaultdict(Evidence, {site: Evidence(**one) for site, one in state["evidence"].items()})
-        self.shares_evaluations = state["shares_evaluations"]
+        self.shares_evaluations &= state["shares_evaluations"]
 
 
 def undoable(changed: object_changes.Changes) -> list[Path]:

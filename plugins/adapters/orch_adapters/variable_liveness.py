@@ -35,6 +35,26 @@ def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozens
     return frozenset(found)
 
 
+def read_before(frame: FrameType) -> frozenset[str]:
+    """Return the variables to the left of the current call of `frame` in its statement, as `y` in ``len(y) * f(x)``.
+
+    Python has read most of them already, so assigning them during the call comes too late.
+    """
+    return _read_before(frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _read_before(code: CodeType, instruction: int) -> frozenset[str]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    nodes = [*ast.walk(scope_of(code) or ast.Pass())]
+    call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
+    around = [node for node in nodes if call and isinstance(node, ast.stmt) and call in ast.walk(node)]
+    if call is None or not around:
+        return frozenset()
+    names = (node for node in ast.walk(around[-1]) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load))
+    return frozenset(node.id for node in names if _end(node) <= (call.lineno, call.col_offset))
+
+
 def _read_by_functions(scope: ast.AST) -> Iterator[Access]:
     """Yield what the functions inside `scope` read of variables that are not their own."""
     for node in ast.iter_child_nodes(scope):

@@ -30,15 +30,16 @@ def test_a_stopped_and_resumed_job_writes_the_files_of_lightning_alone(tmp_path,
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))
 
 
-def test_a_validation_step_whose_helper_asks_for_the_main_process_is_not_shared(tmp_path):
-    ended = run_project(tmp_path, SCRIPT, ASKS="trainer")
+@pytest.mark.parametrize("asks", ["trainer", "variable"])
+def test_a_validation_step_whose_helper_asks_for_the_main_process_is_not_shared(tmp_path, asks):
+    ended = run_project(tmp_path, SCRIPT, ASKS=asks)
     assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
     rows = (tmp_path / "out" / "validated.csv").read_text().splitlines()
     assert rows == [f"{step} {index}" for step in (16, 32, 48) for index in range(16)]
 
 
 def test_rows_that_a_shared_validation_has_missed_are_reported(tmp_path):
-    ended = run_project(tmp_path, SCRIPT, ASKS="variable")
+    ended = run_project(tmp_path, SCRIPT, ASKS="worker")
     assert "only a part of the batches at step 16" in str(ended.summary["warnings"]), ended.output
     rows = (tmp_path / "out" / "validated.csv").read_text().splitlines()
     assert rows[-32:] == [f"{step} {index}" for step in (32, 48) for index in range(16)]

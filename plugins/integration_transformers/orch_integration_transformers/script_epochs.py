@@ -10,12 +10,10 @@ the loop if training is over.
 
 import ast
 import dis
-import re
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import takewhile
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -25,6 +23,7 @@ from orch_adapters import (
     Training,
     adapter_session,
     fingerprints,
+    listed,
     say,
     scopes_of,
     script_frames,
@@ -37,11 +36,11 @@ from orch_integration_transformers import unsupported_accelerate
 from orch_integration_transformers.loop_entrance import LoopEntrance, jump_into, jump_past
 from orch_integration_transformers.resumable_range import OtherLoops, Position, Positions, Sized, Watch
 from orch_integration_transformers.training_loop_detection import Reader, Running
+from orch_integration_transformers.unrestored_state import calls_before_batches
 
 ENDLESS = 2**31 - 1  # epochs
 # The instructions of `break` and `return` that drop an iterator. They cannot raise.
 LEAVES_LOOP = ("POP_TOP", "POP_ITER")
-SHOWS_END = re.compile(r"\.(is_main_process|wait_for_everyone|unwrap_model|save_state|save_model|end_training)\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +76,7 @@ class ScriptEpochs:
         self._is_unread = False  # the present epoch has begun before the script has asked for its first batch
         self._lacks_state = False  # this worker has joined, and installs the state only with its first pass
         self._empty_loops = 0
+        self._skipped: tuple[Snapshot, list[int]] | None = None  # the objects and weights after a skipped `while` loop
 
     @property
     def are_counted(self) -> bool:
@@ -132,7 +132,13 @@ class ScriptEpochs:
         if not self.outer_name:  # the state is from the end of the loop, and not from a request for a batch
             self._control.install_state(is_final=True)
         elif not installs:  # the loop's first lines may count the epoch again, and then leave the loop
-            own.restore(own.changes())
+            changed = own.changes()
+            own.restore(changed)
+            if calls := calls_before_batches(at.loop, {path[1] for path in changed if len(path) == 2}):
+                self._training.session.warn(
+                    f"a new or resumed worker runs `{'`, `'.join(calls)}` with the variables of the first epoch, so "
+                    f"the results may differ: write the loop at line {at.loop.lineno} as `for epoch in range(...)`"
+                )
 
     def _reach(self, frame: FrameType, loop: detection.Loop) -> None:
         at = Running(frame, loop)
@@ -142,21 +148,26 @@ class ScriptEpochs:
         elif name in (at.name, _around_passes(at.name)):
             self._join(at, installs=isinstance(loop, ast.While) and name == at.name)
             if isinstance(loop, ast.While) and not (self._is_unread and self.outer_name):
-                self._warn_of_repeated_lines(at)
+                assert self._training is not None
+                self._skipped = Snapshot(self._training.objects), self._versions()
             if not self._is_unread or self.outer_name not in ("", at.name):
                 jump_past(frame, loop)
             elif self.outer_name and isinstance(loop, ast.While):
                 jump_into(frame, loop)
 
-    def _warn_of_repeated_lines(self, at: Running) -> None:
-        """Name the updates after a `while` loop that the job's final state may already include."""
-        after = detection.following(at.frame.f_code.co_filename, at.loop)
-        lines = map(
-            ast.unparse, filter(_is_update, takewhile(lambda one: not SHOWS_END.search(ast.unparse(one)), after))
-        )
-        if self._run.is_main and (shown := ", ".join(f"`{line.splitlines()[0]}`" for line in lines)):
+    def _versions(self) -> list[int]:
+        return [one._version for one in adapter_session(self._run).prepared.parameters]
+
+    def _warn_of_repeated_lines(self) -> None:
+        """Name what the lines after a skipped `while` loop have changed: the state may include their results."""
+        skipped, self._skipped = self._skipped, None
+        if skipped is None or not self._run.is_main:
+            return
+        before, versions = skipped
+        changed = [path for path in before.changes() if path in before.table.entries]
+        if names := listed(changed) or ("the weights" if versions != self._versions() else ""):
             adapter_session(self._run).warn(
-                f"the new main worker runs {shown} after the loop, perhaps on the results of the same lines: call "
+                f"the new main worker has changed {names} after the loop, perhaps for the second time: call "
                 f"accelerator.wait_for_everyone() directly after the `while` loop"
             )
 
@@ -212,7 +223,7 @@ class ScriptEpochs:
 
     def begin_pass(self, frame: FrameType, reader: Reader) -> bool:
         """Begin the epoch for a pass that the script asks for at `frame`. Return False if training is over."""
-        is_unread, self._is_unread = self._is_unread, False
+        is_unread, self._is_unread, self._skipped = self._is_unread, False, None
         if self._counting is not None and (reader.is_for or not is_unread):
             self._watch.end()
             return True
@@ -308,6 +319,7 @@ class ScriptEpochs:
 
     def end(self) -> None:
         """End training with the present step, unless the script's own loop over epochs does that."""
+        self._warn_of_repeated_lines()
         if self._epochs is None or self.are_counted or self.has_ended:
             return
         if self._is_unread and self.outer_name and not self.positions.has_trained(self.outer_name):
@@ -337,16 +349,6 @@ class ScriptEpochs:
             "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
             "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"
         )
-
-
-def _is_update(statement: ast.stmt) -> bool:
-    """Return whether running a statement twice may give another result than running it once."""
-    match statement:
-        case ast.Assign(targets, value):
-            return not {*map(ast.unparse, targets)}.isdisjoint(map(ast.unparse, ast.walk(value)))
-        case ast.Expr(ast.Call(function)):
-            return ast.unparse(function).rpartition(".")[2] not in ("print", "info", "close", "eval")
-    return not isinstance(statement, ast.Return)
 
 
 def _around_passes(name: str) -> str:

@@ -1,18 +1,14 @@
 """Warnings about the parts of an Accelerate loop that a new or resumed worker cannot put where they were."""
 
 import ast
-import gc
-import itertools
-from collections.abc import Callable, Hashable, Iterator
-from types import GeneratorType
+from collections.abc import Callable, Hashable
+from itertools import takewhile
 from typing import Any
 
 import torch
 
-from orch_adapters import Training, listed
-from orch_integration_transformers.training_loop_detection import Reader, names_in
-
-BUILT_IN = ("builtins", "itertools")
+from orch_adapters import Training, idle_iterators, is_output, listed
+from orch_integration_transformers.training_loop_detection import Loop, Reader, names_in, reaches_backward
 
 
 class UnrestoredState:
@@ -37,9 +33,9 @@ class UnrestoredState:
     def survey(self, reader: Reader) -> None:
         """Find the loop's other iterators and unprepared optimizers. Call this while the script asks for a batch."""
         assert reader.loop is not None
-        names, entries = names_in(reader.loop), self._training.objects.table().entries
-        opaque = {path: entry.value for path, entry in entries.items() if entry.kind == "opaque"}
-        self._iterators = [path for path, one in opaque.items() if names & {*path[-2:]} and _is_idle_iterator(one)]
+        names, table = names_in(reader.loop), self._training.objects.table()
+        opaque = {path: entry.value for path, entry in table.entries.items() if entry.kind == "opaque"}
+        self._iterators = [path for path in idle_iterators(table) if names & {*path[1:]} - {"self"}]
         self._optimizers = [path for path, one in opaque.items() if isinstance(one, torch.optim.Optimizer)]
 
     @property
@@ -77,13 +73,16 @@ def reads_through(loop: ast.AST | None, function: str) -> bool:
     return isinstance(loop, ast.For) and f"{function}(" in ast.unparse(loop.iter)
 
 
-def _is_idle_iterator(value: Any) -> bool:
-    """Return whether `value` is an unfinished iterator that takes no part in the present request for a batch."""
-    if isinstance(value, GeneratorType):
-        return not value.gi_running and value.gi_frame is not None
-    if not isinstance(value, Iterator) or isinstance(value, itertools.repeat):
-        return False
-    inner = (
-        gc.get_referents(value) if type(value).__module__ in BUILT_IN else [*getattr(value, "__dict__", {}).values()]
-    )
-    return not any(isinstance(one, GeneratorType) and one.gi_running for one in inner)
+def calls_before_batches(loop: Loop, variables: set[str]) -> list[str]:
+    """Return the calls with one of `variables` among their arguments that precede the loop's inner `for` loop."""
+    lines = takewhile(lambda line: not any(map(_trains, ast.walk(line))), loop.body)
+    calls = (node for line in lines if not is_output(line) for node in ast.walk(line) if isinstance(node, ast.Call))
+    return [
+        ast.unparse(call)
+        for call in calls
+        if any(getattr(node, "id", "") in variables for one in (*call.args, *call.keywords) for node in ast.walk(one))
+    ]
+
+
+def _trains(node: ast.AST) -> bool:
+    return isinstance(node, ast.For) and reaches_backward(node)

@@ -60,6 +60,9 @@ LOOPS = {
     "while": (True, None),
     "next": (False, "not read by a `for` loop"),
     "wrapped": (False, "doubled()"),
+    "second stream": (False, "the loss reads the iterator replay._batches"),
+    "operand before the step": (False, "reads y before the call"),
+    "operand after the step": (True, None),
 }
 
 
@@ -68,6 +71,18 @@ LOOPS = {
 def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, names):
     found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, names, ENVIRONMENT)
     scenarios.check(found, {name: TRAINER[name] for name in names}, BATCH)
+
+
+def test_no_trial_takes_samples_from_a_trainers_second_stream(tmp_path):
+    (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["second stream"], ENVIRONMENT).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert "the loss reads the iterator trainer._batches, which advances only on" in found.messages[-1]
+
+
+def test_a_loop_for_accelerate_is_not_divided_if_a_repetition_would_change_it(tmp_path):
+    names = ["second stream", "operand before the step", "operand after the step"]
+    found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, names, ENVIRONMENT)
+    scenarios.check(found, {name: LOOPS[name] for name in names}, BATCH)
 
 
 @pytest.mark.thorough

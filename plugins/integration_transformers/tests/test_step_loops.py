@@ -63,10 +63,28 @@ def test_an_installed_loop_trains_although_every_worker_saves(tmp_path):
     assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "every_worker_saves", "6"), abs=1e-5)
 
 
-def test_an_iterator_that_a_resume_cannot_restore_is_named(tmp_path):
-    assert alone(tmp_path, "second_iterator", stop_at=7).summary["warnings"] == []
-    (warning,) = alone(tmp_path, "second_iterator").summary["warnings"]
-    assert "the iterator factors begins anew" in warning
+@pytest.mark.parametrize(
+    ("kind", "stop_at", "expected"),
+    [
+        ("second_iterator", 7, ["the iterator factors begins anew"]),
+        ("first_lines", 10, ["runs `record(epoch)` with the variables of the first", "appended to rows.jsonl again"]),
+    ],
+)
+def test_what_a_resume_cannot_restore_is_named(tmp_path, kind, stop_at, expected):
+    assert alone(tmp_path, kind, stop_at=stop_at).summary["warnings"] == []
+    warnings = alone(tmp_path, kind).summary["warnings"]
+    assert [text in warning for text, warning in zip(expected, warnings, strict=True)] == [True] * len(expected)
+
+
+def test_a_resume_at_the_start_of_a_pass_keeps_the_save_of_an_earlier_phase(tmp_path):
+    alone(tmp_path, "saves_between_phases", stop_at=10)
+    (warning,) = alone(tmp_path, "saves_between_phases").summary["warnings"]
+    assert ((tmp_path / "first-phase").read_text(), "first-phase" in warning) == ("3", True)
+
+
+def test_a_variable_that_a_successor_changes_again_after_a_while_loop_is_named(tmp_path):
+    _, ended = on_orch(tmp_path, SCRIPT, "mean_after_loop", "6", deaths="0@0", options=["--min-workers", "2"])
+    assert "has changed total after the loop" in ended.summary["warnings"][0]
 
 
 def test_an_iterator_that_outlasts_an_epoch_is_refused(tmp_path):

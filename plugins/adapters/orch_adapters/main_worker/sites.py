@@ -125,8 +125,9 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int], 
         site = replace(site, follows_training=line is not None and not in_loop)
         if owner and isinstance(node, ast.FunctionDef) and node.args.args:
             site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
-        elif isinstance(site.statement, ast.If) and not asked & WATCHED - aliases - helpers:
-            site = replace(site, is_watched=False, is_traced=True, identity=_holders(site.statement.test, asked))
+        elif isinstance(node, ast.If) and not asked & WATCHED - aliases - helpers:
+            is_traced = site.statement is not None
+            site = replace(site, is_watched=False, is_traced=is_traced, identity=_holders(node.test, asked))
         if (site.is_watched or site.is_traced) and site.statement is not None:
             covered = lines_of(node if site.decorates else site.statement)
         yield site

@@ -76,6 +76,7 @@ class _Noted:
     scope: str
     context: Mapping[str, Any]  # the epoch, and the modes of the models and of autograd
     variables: Mapping[str, Any]
+    outer: Mapping[str, str]  # the scopes of those that belong to enclosing functions
     objects: Snapshot
     weights: list[Tensor]
 
@@ -159,6 +160,11 @@ class MainStatements:
                 HOOKS.set(kind, site.decorates, self._observed(site, vars(kind)[site.decorates]))
         self._session.set_main_duties(MainDuties.TRAINING if self.sites else MainDuties.END)
 
+    @property
+    def may_test_rank_unseen(self) -> bool:
+        """Whether a function of the script, perhaps an evaluation step, tests a rank without asking the framework."""
+        return any(site.identity and not (site.in_training or site.follows_training) for site in self.sites)
+
     def _trace(self, lines: set[tuple[str, int]]) -> None:
         names = sites.own_files()
         modules = [vars(sys.modules[names[file]]) for file in {file for file, _ in lines}]
@@ -193,7 +199,7 @@ class MainStatements:
                 self._lines.follow(frame, sites.lines_of(site.statement), functools.partial(self._complete, duty))
         else:
             variables = named_variables(frame, _variables_of(site))
-            self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables)
+            self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables, frame.f_code.co_freevars)
 
     def _observed(self, site: Site, hook: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a hook that a decorator restricts to the main process, so that each call is noted like a statement."""
@@ -222,7 +228,9 @@ class MainStatements:
         session = self._session
         return session.is_training and not (session.is_before_exchange or self.is_in_trial or self.is_repeating)
 
-    def _keep(self, duty: Duty, site: Site, module: str, scope: str, variables: Mapping[str, Any]) -> None:
+    def _keep(
+        self, duty: Duty, site: Site, module: str, scope: str, variables: Mapping[str, Any], free: Sequence[str] = ()
+    ) -> None:
         modes = [model.training for model in self._session.prepared.models]
         context = {
             "epoch": self._session.epoch,
@@ -230,8 +238,12 @@ class MainStatements:
             "modes": modes,
             "has_gradients": torch.is_grad_enabled(),
         }
+        enclosing = f"{scope.rpartition('.<locals>.')[0]}()"
+        holder = self._objects.scopes.get(enclosing)
+        own = () if holder is None else (*holder.frame.f_code.co_cellvars, *holder.frame.f_code.co_freevars)
+        outer = {name: enclosing for name in free if name in own and name in _variables_of(site)}
         self._noted.append(
-            _Noted(duty, site, module, scope, context, variables, Snapshot(self._objects), self._weights())
+            _Noted(duty, site, module, scope, context, variables, outer, Snapshot(self._objects), self._weights())
         )
 
     def pass_step(self) -> None:
@@ -313,7 +325,7 @@ class MainStatements:
         values: dict[str, Any] = {}
         objects: dict[tuple[str, Any], str] = {}
         for name, value in noted.variables.items():
-            if (path := (noted.scope, name)) in earlier:
+            if (path := (noted.outer.get(name, noted.scope), name)) in earlier:
                 values[name] = earlier[path][1]
             elif id(value) in known:
                 objects[name, None] = known[id(value)]
@@ -325,13 +337,19 @@ class MainStatements:
                 values[name] = {key: one for key, one in value.items() if id(one) not in known}  # a hook's keywords
                 objects |= {(name, key): known[id(one)] for key, one in value.items() if id(one) in known}
         obstacles += [f"only its caller knows {name}" for name in sorted(noted.site.identity & values.keys())]
-        where = {"duty": (*noted.duty,), "site": str(noted.site), "module": noted.module, "scope": noted.scope}
+        where: dict[str, Any] = {
+            "duty": (*noted.duty,),
+            "site": str(noted.site),
+            "module": noted.module,
+            "scope": noted.scope,
+        }
+        where |= {"outer": {**noted.outer}}
         return where | {**noted.context, "earlier": earlier, "values": values, "objects": objects, "why": obstacles}
 
     def _is_restored(self, noted: _Noted, name: str) -> bool:
         """Return whether the successor has its own value for a variable, such as a writer where others have None."""
         is_global = vars(sys.modules[noted.module]).get(name, self) is noted.variables[name]
-        scope = noted.module if is_global else noted.scope
+        scope = noted.outer.get(name) or (noted.module if is_global else noted.scope)
         return self._state.existed((scope, name)) or (is_global and scope not in self._objects.scopes)
 
     def _known_objects(self) -> dict[str, Any]:
@@ -406,9 +424,11 @@ class MainStatements:
         if site is None or site.statement is None:
             return "the script has changed"
         scope, known = self._objects.scopes.get(due["scope"], {}), self._known_objects()
+        outer = {name: self._objects.scopes.get(enclosing, {}) for name, enclosing in due.get("outer", {}).items()}
         try:
             with self._as_then(due):
                 given = vars(sys.modules[due["module"]]) | dict(scope.items())
+                given |= {name: value for name, own in outer.items() for key, value in own.items() if key == name}
                 namespace = given | due["values"]
                 for (name, item), key in due["objects"].items():
                     namespace[name] = known[key] if item is None else namespace[name] | {item: known[key]}
@@ -418,7 +438,7 @@ class MainStatements:
             return f"repeating it has raised {error!r}"
         for name, value in namespace.items():
             if value is not before.get(name) and name not in due["values"]:
-                scope[name] = value
+                outer.get(name, scope)[name] = value
         return ""
 
     @contextmanager

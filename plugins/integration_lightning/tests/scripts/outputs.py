@@ -10,7 +10,8 @@ from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader
 
-IS_MAIN = os.environ.get("RANK", "0") == "0"
+if os.environ["ASKS"] == "variable":
+    import stored_rank
 
 
 def append(name, *values):
@@ -21,7 +22,12 @@ def append(name, *values):
 def append_on_main(trainer, *row):
     if os.environ["ASKS"] == "decorator":
         rank_zero_only(append)(*row)
-    elif IS_MAIN if os.environ["ASKS"] == "variable" else trainer.is_global_zero:
+    elif os.environ["ASKS"] == "trainer":
+        if trainer.is_global_zero:
+            append(*row)
+    elif os.environ["ASKS"] == "variable":
+        stored_rank.call_on_main(append, *row)
+    elif os.environ["ORCH_WORKER"].startswith("w0"):  # a test that orch does not recognize
         append(*row)
 
 

@@ -285,7 +285,55 @@ def after_warm_up():
     return []
 
 
+class Replay:
+    def __init__(self):
+        self._batches = itertools.cycle(DataLoader(points(45, 3), BATCH))
+
+    def draw(self):
+        return next(self._batches)
+
+
+def second_stream():
+    accelerator, model, optimizer, data, _ = begin()
+    replay = Replay()
+    for _epoch in range(2):
+        for x, y in data:
+            old_x, old_y = replay.draw()
+            accelerator.backward(F.cross_entropy(model(x), y) + F.cross_entropy(model(old_x), old_y))
+            optimizer.step()
+            optimizer.zero_grad()
+    return weights(model)
+
+
+def count(batches):
+    return len(next(batches)[1])
+
+
+def operand(*, is_first):
+    accelerator, model, optimizer, data, held_out = begin()
+
+    def step(x, y):
+        accelerator.backward(loss := F.cross_entropy(model(x), y))
+        optimizer.step()
+        optimizer.zero_grad()
+        return loss.item()
+
+    total, losses, shown = 0.0, {}, itertools.cycle([*held_out])
+    for _epoch in range(2):
+        numbered = enumerate(data)
+        for number, (x, y) in numbered:
+            if is_first:
+                total += len(y) * step(x, y)
+            else:
+                losses[number] = step(x, y) * len(y)
+            total += count(shown)
+    return [total, losses, weights(model)]
+
+
 SCENARIOS = {
+    "second stream": second_stream,
+    "operand before the step": lambda: operand(is_first=True),
+    "operand after the step": lambda: operand(is_first=False),
     "after a warm-up": after_warm_up,
     "totals": totals,
     "meter": meter,

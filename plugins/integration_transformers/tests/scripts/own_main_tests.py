@@ -30,6 +30,13 @@ def main():
     loader = torch.utils.data.DataLoader(torch.randn(16, 4), 8)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
     evaluate = torch.compile(lambda x: model(x).sum(), backend="eager", fullgraph=True)
+    if is_main:
+        log = open("out/epochs.log", "w")  # noqa: SIM115 - the idiom under test
+
+    def log_epoch(epoch):
+        if is_main:
+            print(epoch, step, file=log, flush=True)
+
     for epoch in range(3):
         for x in loader:
             accelerator.backward(model(x).square().mean())
@@ -46,6 +53,7 @@ def main():
                 print(epoch, score, file=file)
             reach(f"row-{epoch}")
         export(model, f"out/export{epoch}.pt")
+        log_epoch(epoch)
         if os.environ.get("REPORTS"):
             report(is_main, f"out/report{epoch}.pt")
 

@@ -147,6 +147,35 @@ def second_iterator():
         compute(next(factors) * next(batches), step)
 
 
+def first_lines():
+    epoch = 0
+    while epoch < 3:
+        record(epoch)
+        for batch in loader:
+            compute(batch, epoch)
+        epoch += 1
+
+
+def saves_between_phases():
+    batches = for_ever()
+    for step in range(3):
+        compute(next(batches), step)
+    if accelerator.is_main_process:
+        Path("first-phase").write_text(str(len(seen)))
+    for step in range(STEPS - 3):
+        compute(2 * next(batches), step)
+
+
+def mean_after_loop():
+    batches, step, total = for_ever(), 0, 0.0
+    with tqdm():
+        while step < STEPS:
+            total += compute(next(batches), step)
+            step += 1
+    total /= step
+    record(total)
+
+
 def every_worker_saves():
     batches = for_ever()
     for step in range(STEPS):

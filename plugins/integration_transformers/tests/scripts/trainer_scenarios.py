@@ -197,7 +197,19 @@ class NoRoomForTrials(Net):
         return super().forward(x, labels)
 
 
+class Replays(Trainer):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self._batches = iter(DataLoader(points(400, 3), BATCH))
+
+    def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+        outputs = model(**inputs)
+        loss = outputs["loss"] + (model(**next(self._batches))["loss"] if model.training else 0)
+        return (loss, outputs) if return_outputs else loss
+
+
 SCENARIOS = {
+    "second stream": lambda: train(kind=Replays),
     "mean": train,
     "two micro-batches": lambda: train(gradient_accumulation_steps=2),
     "four micro-batches": lambda: train(gradient_accumulation_steps=4, callbacks=[Events()]),

@@ -95,7 +95,7 @@ class Session:
         position = ScriptPosition(
             step=lambda: self.steps.global_step,
             has_reached_loops=lambda: self.steps.started,
-            is_fast_forwarding=lambda: self.steps.repeats,
+            is_fast_forwarding=lambda: self.steps.repeats or self._awaits_first_batch,
             is_training=lambda: self.loops.position.in_epochs,
         )
         self.outputs: ScriptOutputs = ScriptOutputs(setting, position, self.decisions.warn, bridge.give_way)
@@ -182,6 +182,11 @@ class Session:
 
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [*self.prepared.loose, *(one for model in self.prepared.models for one in model.parameters())]
+
+    @property
+    def _awaits_first_batch(self) -> bool:
+        """Whether the script repeats the lines of its loop over steps that precede the job's next batch."""
+        return not self.loops.position.preinstalls and self.steps.has_waiting_state
 
     @property
     def step(self) -> GlobalStep:

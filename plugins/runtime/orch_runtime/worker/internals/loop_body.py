@@ -400,7 +400,7 @@ def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
         return "has an `except` in it that catches more than an Exception"
     for node in first_part:
         match node:
-            case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute() as other, *_]):
+            case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute() | ast.Subscript() as other, *_]):
                 return f"calls next({ast.unparse(other)}) before loss.backward(), again for each part of a batch"
     if changed := _changed_data(first_part):
         return f"changes {changed} before loss.backward(), again for each part of a batch"

@@ -289,6 +289,11 @@ class StepDriver:
         """
         return self._state.repeats
 
+    @property
+    def has_waiting_state(self) -> bool:
+        """Whether a state has arrived that the next batch will install."""
+        return self._state.arrival.state is not None
+
     def preinstall_state(self) -> None:
         """Install a state that has arrived in the script's objects, for the code before the epoch's first batch.
 
