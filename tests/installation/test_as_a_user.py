@@ -136,11 +136,12 @@ def train_as_the_readme_says(environment, folder, weights):
         job.wait_out(job.kill_worker("w0.1"))
         address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
         job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
+        job.wait_settled(3)  # a joiner that loses its source to the scaling is replaced, which is a second recovery
         subprocess.run(["orch", "scale", "1"], env=job.env, check=True)
         (folder / "gate").touch()
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
-    assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ())
+    assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ()), ended.output
     assert ended.summary["weights_sha256"] == weights
     assert (folder / "model.pt").is_file()
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
