@@ -978,6 +978,14 @@ def test_a_thousand_members_agree_on_64_parts_on_different_hosts():
     ]
 
 
+def test_a_replaced_main_worker_is_among_the_64_with_a_part():
+    workers = (*(WorkerId(f"w{place}.1") for place in range(1, 1024)), WorkerId("w0.2"))
+    everybody = [part_writers.Writers(index, workers, ViewNumber(2)).limited() for index in range(1024)]
+    assert len({one.workers for one in everybody}) == 1
+    assert [one.index for one in everybody if one.has_part] == [*range(64)]
+    assert (everybody[0].index, everybody[-1].has_part) == (0, True)
+
+
 def test_a_checkpoint_needs_only_the_members_with_a_part(large):
     members, store = large
     save([members[0], members[1], members[2]], 12, 1)

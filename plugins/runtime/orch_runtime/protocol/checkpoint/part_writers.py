@@ -19,7 +19,7 @@ and each further part would cost requests to every reader.
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.contracts.ids import MAIN, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.rollback import Rollback
 from orch_runtime.protocol.worker.view_plan import Plan
 
@@ -52,11 +52,14 @@ class Writers:
         """Return the writers of a state that every member holds completely.
 
         Those with a part are evenly spaced among the members, and so spread over the hosts. The first stays the first.
+        The main worker always has a part, because only it may have some of the script's objects.
         """
         members = len(self.workers)
         if self.count <= PARTS_LIMIT:
             return self
         chosen = {part * members // PARTS_LIMIT for part in range(PARTS_LIMIT)}
+        main = next((index for index, one in enumerate(self.workers) if slot_and_incarnation(one)[0] == MAIN), 0)
+        chosen = chosen if main in chosen else chosen - {max(chosen)} | {main}
         order = sorted(range(members), key=lambda index: index not in chosen)
         workers = tuple(self.workers[index] for index in order)
         return replace(self, index=order.index(self.index), workers=workers, standby=members - PARTS_LIMIT)
