@@ -93,7 +93,7 @@ class LineEvents:
             if last_event != "exception":
                 done()
             self._resume()
-            if frame.f_trace is not None:
+            if not self._is_monitored:  # the next line may begin another statement
                 self._trace_line(frame, event, None)
             _refresh_variables(frame)
 
