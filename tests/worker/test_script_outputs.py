@@ -532,6 +532,35 @@ def test_the_end_of_a_stopped_epoch_can_create_its_folder_again(job):
     assert (sorted(os.listdir("epoch-0")), read("epoch-0/model")) == (["half", "model", "whole"], "whole")
 
 
+def test_a_step_that_runs_again_can_create_only_its_own_folder_again(job):
+    with job.worker(is_killed=True):
+        job.train()
+        for job.step in (4, 6, 8):
+            os.makedirs(f"out/{job.step}")
+            Path(f"out/{job.step}/model").touch()
+    job.step = 5
+    with job.worker():
+        job.train()
+        job.step = 6
+        os.makedirs("out/6")
+        for taken in ("out/4", "out/6", "out/8"):
+            with pytest.raises(FileExistsError):
+                os.makedirs(taken)
+    assert os.listdir("out/6") == ["model"]
+
+
+def test_a_new_worker_cannot_create_another_slots_folder_again(job):
+    with job.worker(is_killed=True):
+        job.train()
+        os.mkdir("lock")
+    with job.worker("w1") as outputs:
+        job.train()
+        with pytest.raises(FileExistsError):
+            os.mkdir("lock")
+        with outputs.for_job():
+            os.mkdir("lock")
+
+
 def test_logs_of_steps_that_run_again_are_named(job):
     for job.step in (9, 4):
         with job.worker():

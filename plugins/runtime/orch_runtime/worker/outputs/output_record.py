@@ -60,6 +60,7 @@ class OutputRecord:
     Attributes:
         uses: For each path, how each slot has used it.
         barriers: For each path that a set-up has created, how often it had met the other workers by then.
+        made_at: For each folder that training has created, the number of steps before that.
         began_at: The Unix time at which the first of the recorded runs started.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether a framework's adapter runs the script.
@@ -72,6 +73,7 @@ class OutputRecord:
         self.slot, self.root = slot, os.getcwd()
         self.uses: dict[str, dict[str, Use]] = {}
         self.barriers: dict[str, int] = {}
+        self.made_at: dict[str, int] = {}
         self.began_at, self.trained_at, self.is_adapted = started_at, math.inf, False
         self.provisional: dict[str, Provisional] = {}
         self.warnings: dict[str, None] = {}
@@ -105,6 +107,11 @@ class OutputRecord:
             path, use = path if Use.FOLDER in use else os.path.dirname(path), Use.FOLDER
         if use not in self.use_of(path, self.slot):
             self._write({"path": path.removeprefix(f"{self.root}/"), "use": use, "barriers": barriers})
+
+    def add_folder(self, path: str, step: int) -> None:
+        """Record that training creates a folder after `step`. Only the first time counts, as for a scratch folder."""
+        if path not in self.made_at and len(self.made_at) < PATHS_KEPT:
+            self._write({"made": path.removeprefix(f"{self.root}/"), "step": step})
 
     def add_pause(self, folder: str, since: float) -> None:
         """Record that new files in `folder`, or anywhere for "/", are not training's until this slot trains again."""
@@ -189,6 +196,8 @@ class OutputRecord:
                 self.provisional.pop(os.path.join(self.root, path), None)
             case {"provisional": path, "rows": rows}:
                 self.provisional[os.path.join(self.root, path)] = Provisional(*rows)
+            case {"made": path, "step": step}:
+                self.made_at.setdefault(os.path.join(self.root, path), step)
             case {"warning": text}:
                 self.warnings[text] = None
             case {"path": _}:

@@ -10,19 +10,11 @@ import sys
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
 
 from orch_runtime.local.kept_files import is_text, shown
-from orch_runtime.patch_registry import Patch
-from orch_runtime.worker.outputs.file_events import located
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional, Use
+from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional
 
-PATCH = Patch(
-    "os.mkdir",
-    reason="Lets a resumed job create, once, a folder that the script has already created when the job was stopped.",
-    off="--no-integrations",
-)
 REMOVED_BYTES = 16 << 10  # at most, from one file
 
 
@@ -34,7 +26,6 @@ class StoppedEpoch:
         self._sizes: dict[str, int] = {}  # at the stop
         self._writes = Counter[str]()
         self.is_running = False
-        self._folders = {*record.paths(Use.CREATED_AT_STOP)}  # of earlier runs
 
     def note(self, path: str, size: int) -> None:
         """Note that the script appends to a file of `size` bytes."""
@@ -65,19 +56,6 @@ class StoppedEpoch:
                 os.truncate(path, rows.start) if rows.start or in_use else os.unlink(path)
             text = removed.decode(errors="replace")
             print(f"orch: {shown(path)} loses what the script appended at the stop: {text!r}", file=sys.stderr)
-
-    def allow_folders(self) -> None:
-        """Let the script create each folder of the stopped run once more. The folder keeps its contents."""
-        if self._folders:
-            PATCH.replace_function("mkdir", self._mkdir, os)
-
-    def _mkdir(self, original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
-        try:
-            original(path, *args, **options)
-        except FileExistsError:
-            if (folder := located(os.fsdecode(path))) not in self._folders or options.get("dir_fd") is not None:
-                raise
-            self._folders.remove(folder)
 
 
 def _appended(path: str, start: int) -> bytes | None:

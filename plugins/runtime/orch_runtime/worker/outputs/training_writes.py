@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from orch_runtime.local.kept_files import Clash, is_text, shown
+from orch_runtime.worker.outputs import repeated_folders
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import InterruptedBlock
@@ -51,10 +52,15 @@ class TrainingWrites:
 
     def begin(self) -> None:
         """End the set-up. Open binary files count as training's, because a compressor may keep all that it gets."""
-        self.stopped_epoch.allow_folders()
+        self._record.refresh()
+        repeated_folders.allow_again(self._record, self._position.step, self._may_have_made)
         for path in self._writers.buffered:
             if os.path.isfile(path) and not is_text(path):
                 self._record.add(path, Use.WRITTEN | Use.HELD)
+
+    def _may_have_made(self, folder: str) -> bool:
+        """Return whether an earlier process of this slot has made `folder`, or any worker may run the present code."""
+        return not self.manner or Use.CREATED in self.earlier.get(folder, Use.NONE)
 
     def note_open(self, path: str) -> None:
         """Note that this process knows of a file, so that it does not lose an earlier log by truncating it."""
@@ -71,6 +77,8 @@ class TrainingWrites:
             case Operation.MAKE_FOLDER:
                 if self.stopped_epoch.is_running and not os.path.lexists(path):
                     self._record.add(path, Use.CREATED_AT_STOP)
+                elif self._position.is_training() and not os.path.lexists(path):
+                    self._record.add_folder(path, self._position.step())
                 if not is_within(self._record.root, path):
                     self._record.add(path, Use.FOLDER if os.path.lexists(path) else Use.WRITTEN | Use.CREATED)
             case _:

@@ -1,0 +1,42 @@
+"""The folders that code of the training loop has created, and creates again when that code is repeated.
+
+That happens after a stop, after lost steps, and when a new main worker completes a statement. The second `mkdir` would
+not fail in an undisturbed job, so it succeeds once. The folder keeps its files.
+"""
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from orch_runtime.patch_registry import Patch
+from orch_runtime.worker.outputs.file_events import located
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use
+
+PATCH = Patch(
+    "os.mkdir",
+    reason="Lets code that runs again after a stop or a failure create its folder again.",
+    off="--no-integrations",
+)
+
+
+def allow_again(record: OutputRecord, step: Callable[[], int], may_be_mine: Callable[[str], bool]) -> None:
+    """Let the script create once more each folder of a stop, and each folder of a step that is repeated.
+
+    Args:
+        step: Returns the number of steps that precede the script's present code.
+        may_be_mine: Returns whether this process takes the place of the one that has created a folder.
+    """
+    folders: dict[str, int | None] = {path: at for path, at in record.made_at.items() if at >= step()}
+    folders |= dict.fromkeys(record.paths(Use.CREATED_AT_STOP))
+
+    def mkdir(original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
+        try:
+            original(path, *args, **options)
+        except FileExistsError:
+            folder = located(os.fsdecode(path)) if options.get("dir_fd") is None else ""
+            if folders.get(folder, -1) not in (None, step()) or not may_be_mine(folder):
+                raise
+            del folders[folder]
+
+    if folders:
+        PATCH.replace_function("mkdir", mkdir, os)
