@@ -100,6 +100,7 @@ class Table:
     metrics: dict[Path, Any] = field(default_factory=dict)  # torchmetrics objects
     ids: dict[Path, int] = field(default_factory=dict)  # of the values that are not scalars
     weights: set[Path] = field(default_factory=set)  # the tensors of modules, which can only be written in place
+    unlisted: dict[Path, Any] = field(default_factory=dict)  # in a complete table: functions, classes and data
 
     def has(self, path: Path) -> bool:
         """Return whether `path` has a value, even one of a type that the table skips, such as a function."""
@@ -170,6 +171,7 @@ class ScriptObjects:
         self.initial_ids: dict[Path, int] = {}  # of the values when training began
         self.loop_ids: dict[Path, int] = {}  # of the values when the present loop began
         self.lists_unprepared = False  # whether schedulers and optimizers that are not prepared get entries
+        self.listed_elsewhere: set[int] = set()  # the ids of objects that another table has
         self._owners: dict[int, Any] = {}
         self._owner_packages: set[str] = set()
         self._scalars: dict[Path, _Scalars] = {}  # of the newest table
@@ -193,6 +195,11 @@ class ScriptObjects:
         self._owners |= {id(owner): owner for owner in owners}
         self._owner_packages = {package_of(type(owner)) for owner in self._owners.values()} - _FRAMEWORKS
         self._prepared |= {id(one): one for one in prepared}
+
+    @property
+    def prepared(self) -> Iterable[Any]:
+        """The objects, submodules and tensors that orch restores by itself."""
+        return self._prepared.values()
 
     def add_modules_of(self, instances: Iterable[Any]) -> None:
         """Add the global variables of the script's modules that define the classes of these objects."""
@@ -269,11 +276,13 @@ class _Walk:
         self._newer: list[tuple[Path, Any]] = []
         self._objects, self._complete, self._ignored = objects, complete, objects.ignored
         self._seen: dict[int, Path] = {}
-        self._skipped: set[int] = set()  # an ignored object is ignored under its other names, too
+        self._skipped = {*objects.listed_elsewhere}  # an ignored object is ignored under its other names, too
         self.table = Table()
         self.scalars: dict[Path, _Scalars] = {}
 
     def visit(self, path: Path, value: Any) -> None:
+        if self._complete and issubclass(type(value), (type, FunctionType, *_DATA)):
+            self.table.unlisted[path] = value
         if path in self._ignored:
             if type(value) not in SCALARS:
                 self._skipped.add(id(value))

@@ -23,8 +23,10 @@ from torch.utils.data import Dataset
 
 from orch_adapters import merge_rules, object_changes
 from orch_adapters.evidence import FIRST_TRIALS, MAX_ATTEMPTS, Division, Evidence, Span, graph_checksum
+from orch_adapters.indirect_state import IndirectState
 from orch_adapters.iterator_positions import advanced, idle_iterators
 from orch_adapters.job_setup import end_setup
+from orch_adapters.job_setup.decisions import decide
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.merge_rules import ADD, CONCATENATE, MEANS, SAMPLES, Parts
@@ -86,6 +88,7 @@ class Training:
         self.run, self.session, self.ranks = run, adapter_session(run), ranks_of(run)
         self.objects = ScriptObjects(scopes_of(frame))
         self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
+        self._indirect_state = IndirectState(self.objects)
         self.main_statements = MainStatements(self.session, self.objects, self.state)
         self._is_compared = False  # this process's loss with those of the other workers
         self.count: Callable[[Any], Mapping[str, float]] = count_tokens
@@ -153,13 +156,16 @@ class Training:
         objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
         self.state.begin()
+        self._indirect_state.begin(names_iterators=not self.state.skips_iterators)
+        self.run.keep(indirect=self._indirect_state)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
-        self.shares_evaluations = not self.main_statements.may_test_rank_unseen
+        self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
         end_setup(self.session)
         self._carried = self.run.carry(outcomes=None)
         prepared.internal |= {
             "keep(script)",
+            "keep(indirect)",
             "keep(division)",
             "keep(reports)",
             "keep(main_statements)",
@@ -230,6 +236,7 @@ class Training:
         """Warn about variables that a newly loaded state could not restore, and complete the main worker's duties."""
         if self.run.is_main or not self.session.resumed_at:  # a checkpoint also has what only the main worker needs
             self.state.report_losses(self.session.warn)
+            self._indirect_state.report_losses(self.session.warn)
         self.session.outputs.advance()
         self.reports.catch_up()
         self.main_statements.catch_up(self.warn, is_end=is_end and not self.is_stopped)
@@ -378,8 +385,8 @@ class Training:
         if iterators := max((names for *_, names in sent), default=""):
             self.keep_whole(f"the loss reads the iterator {iterators}")
             self.session.warn(
-                f"the loss reads the iterator {iterators}, which advances only on the worker that computes a step and "
-                f"begins anew in a new one, so the weights may differ: put its samples into the training data set"
+                f"the loss reads the iterator {iterators}, whose position orch cannot share between workers or "
+                f"restore, so the weights may differ: put its samples into the training data set"
             )
         elif samples:
             self.run_trial(samples, run_pieces)
@@ -448,7 +455,8 @@ class Training:
             return []
         if not evidence.attempts:
             self._announce_trials()
-        if marks := idle_iterators(table := self.objects.table()):
+        table = Table(self.objects.table().entries | self._indirect_state.iterators.entries)
+        if marks := idle_iterators(table):
             self._iterators = table, marks
         samples = loader.samples(self.session.batch_start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]

@@ -76,7 +76,7 @@ def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, names)
 def test_no_trial_takes_samples_from_a_trainers_second_stream(tmp_path):
     (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["second stream"], ENVIRONMENT).values()
     assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
-    assert "the loss reads the iterator trainer._batches, which advances only on" in found.messages[-1]
+    assert "the loss reads the iterator trainer._batches, whose position orch cannot share" in found.messages[-1]
 
 
 def test_a_loop_for_accelerate_is_not_divided_if_a_repetition_would_change_it(tmp_path):

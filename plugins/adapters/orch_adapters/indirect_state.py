@@ -1,0 +1,161 @@
+"""The script's state outside its training variables: other modules, class attributes, closures and data sets.
+
+These places are too many to compare in every step, so they are read only when a state is sent or stored. Each module,
+class, closure or data set passes on whole or is named, because a flag such as `is_open` is wrong without its handle.
+"""
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from types import FunctionType
+from typing import Any
+
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from orch_adapters import object_changes
+from orch_adapters.iterator_positions import advanced, idle_iterators
+from orch_adapters.object_changes import UNSENDABLE, Changes
+from orch_adapters.script_state import NAMED, ScriptState
+from orch_adapters.script_variables import Path, ScriptObjects, Table, is_own_module, shown
+from orch_runtime.api.training import is_installed_file
+
+SENT_BYTES = 64 << 20  # for each place, so that a data set's cache does not fill the checkpoints
+
+
+class IndirectState:
+    """The changes since training began to what `objects` do not list, saved and restored through ``run.keep``."""
+
+    changes_in_passes = False
+    may_differ = True
+
+    def __init__(self, objects: ScriptObjects) -> None:
+        self._direct, self._objects = objects, ScriptObjects({})
+        self._state = ScriptState(self._objects)
+        self._unset: set[Path] = set()  # the variables that were None when training began
+        self._iterators: tuple[Table, Mapping[Path, object]] = Table(), {}
+        self._lost: list[str] = []
+
+    def begin(self, *, names_iterators: bool) -> None:
+        """Find the places, and record them as they are when training begins.
+
+        Iterators cannot be restored, so any that advance are named. `names_iterators` adds those of `objects`.
+        """
+        direct = self._direct.table(complete=True)
+        modules = {name: vars(sys.modules[name]) for name in sorted(filter(_is_of_project, [*sys.modules]))}
+        scopes: dict[str, Any] = {name: one for name, one in modules.items() if name not in self._direct.scopes}
+        named = [(f"{module}.{name}", one) for module, own in modules.items() for name, one in [*own.items()]]
+        seen = set[int]()
+        for name, value in [*((shown(path), one) for path, one in direct.unlisted.items()), *named]:
+            scopes |= self._places_in(name, value, seen)
+        self._objects.scopes, self._objects.listed_elsewhere = scopes, {*direct.ids.values()}
+        self._objects.extend({}, (), (), self._direct.prepared)
+        self._state.begin()
+        entries = self._objects.table().entries
+        self._unset = {path for path, entry in entries.items() if entry.value is None}
+        watched = Table(entries | (direct.entries if names_iterators else {}))
+        marks = idle_iterators(watched)
+        self._iterators = Table({path: watched.entries[path] for path in marks}), marks
+
+    def _places_in(self, name: str, value: Any, seen: set[int]) -> dict[str, Any]:
+        """Return the scopes within a class, a function, a data set or a loader, unless `seen` has its id."""
+        kind = type(value)
+        if id(value) in seen or not issubclass(kind, type | FunctionType | Dataset | DataLoader):
+            return {}
+        seen.add(id(value))
+        if issubclass(kind, type):
+            is_plain = _is_of_project(value.__module__) and not issubclass(value, Enum)
+            return {value.__qualname__: _ClassAttributes(value)} if is_plain else {}
+        if kind is FunctionType:
+            is_running = f"{value.__qualname__.rpartition('.<locals>.')[0]}()" in self._direct.scopes
+            has_own = value.__closure__ and not is_running and _is_of_project(value.__globals__.get("__name__", ""))
+            return {f"{name}()": _Closure(value)} if has_own else {}
+        if issubclass(kind, IterableDataset):  # its lanes have the state
+            return {}
+        is_known = issubclass(kind, Dataset) and (_is_of_project(kind.__module__) or kind.__module__[:6] == "torch.")
+        found = {name: vars(value)} if is_known else {}
+        parts = vars(value).get("datasets")
+        for number, inner in enumerate([vars(value).get("dataset"), *(parts if isinstance(parts, list) else ())]):
+            found |= self._places_in(f"{name}.datasets[{number - 1}]" if number else f"{name}.dataset", inner, seen)
+        return found
+
+    @property
+    def iterators(self) -> Table:
+        """The iterators that these places had when training began."""
+        return Table({path: one for path, one in self._iterators[0].entries.items() if path[0] in self._objects.scopes})
+
+    def state_dict(self) -> dict[str, Any]:
+        state, entries = self._state.state_dict(), self._objects.table().entries
+        by_scope: dict[str, Changes] = defaultdict(dict)
+        for path, change in state["changes"].items():
+            by_scope[path[0]][path] = change
+        handles = {path for path in self._unset if path not in entries or _is_unsendable(state["changes"], path)}
+        lost = [*map(self._shown, advanced(*self._iterators))]
+        for scope, changes in by_scope.items():
+            is_plain = not any(path[0] == scope for path in handles) and all(
+                not _is_unsendable(changes, path) for path in changes
+            )
+            if not (is_plain and object_changes.can_send([value for _, value in changes.values()], SENT_BYTES)):
+                lost += [self._shown(path[:2]) for path in changes if path not in handles]
+                state["changes"] = {path: one for path, one in state["changes"].items() if path[0] != scope}
+        links = {path: one for path, one in state["links"].items() if path in state["changes"]}
+        return state | {"links": links, "lost": [*dict.fromkeys(lost)]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._state.load_state_dict(state)
+        self._lost = [*state["lost"]]
+
+    def report_losses(self, warn: Callable[[str], None]) -> None:
+        """Warn about what the most recent `load_state_dict` could not restore."""
+        self._state.report_losses(warn)
+        lost, self._lost = self._lost, []
+        if lost:
+            names = ", ".join(lost[:NAMED]) + (f" (and {len(lost) - NAMED} more)" if len(lost) > NAMED else "")
+            warn(
+                f"{names} changed during training, but begins anew in a new or resumed worker, so the results may "
+                f"differ: keep such state as numbers, tensors, lists or dicts in a variable of the training function"
+            )
+
+    def _shown(self, path: Path) -> str:
+        return f"{path[0]}.{shown(path)}" if path[0] in self._objects.scopes else shown(path)
+
+
+class _ClassAttributes:
+    """The attributes that a class defines itself, as a scope."""
+
+    def __init__(self, kind: type) -> None:
+        self._kind = kind
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        return ((name, one) for name, one in [*vars(self._kind).items()] if not hasattr(type(one), "__get__"))
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        setattr(self._kind, name, value)
+
+
+class _Closure:
+    """The variables that a function shares with the function that has defined it, as a scope."""
+
+    def __init__(self, function: FunctionType) -> None:
+        self._cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        for name, cell in self._cells.items():
+            with suppress(ValueError):  # the variable has no value
+                yield name, cell.cell_contents
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self._cells:  # a resumed script may have lost it
+            self._cells[name].cell_contents = value
+
+
+def _is_unsendable(changes: Changes, path: Path) -> bool:
+    return path in changes and changes[path][0] == UNSENDABLE
+
+
+def _is_of_project(module: str) -> bool:
+    """Return whether a module belongs to the script, and is not installed. Installed programs have many caches."""
+    file = getattr(sys.modules.get(module), "__file__", None)
+    is_script = module == "__main__"
+    return is_script or (module != "__mp_main__" and is_own_module(module) and not is_installed_file(file or ""))
