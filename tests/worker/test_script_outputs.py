@@ -530,6 +530,11 @@ def test_the_end_of_a_stopped_epoch_can_create_its_folder_again(job):
                 os.mkdir("epoch-0")
         job.start_again(resumes=True)
     assert (sorted(os.listdir("epoch-0")), read("epoch-0/model")) == (["half", "model", "whole"], "whole")
+    job.step += 1
+    with job.worker(is_adapted=False):
+        job.train()
+        with pytest.raises(FileExistsError):
+            os.mkdir("epoch-0")
 
 
 def test_a_step_that_runs_again_can_create_only_its_own_folder_again(job):

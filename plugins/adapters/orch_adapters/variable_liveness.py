@@ -51,7 +51,8 @@ def _read_before(code: CodeType, instruction: int) -> frozenset[str]:
     around = [node for node in nodes if call and isinstance(node, ast.stmt) and call in ast.walk(node)]
     if call is None or not around:
         return frozenset()
-    names = (node for node in ast.walk(around[-1]) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load))
+    statement = around[-1].value if isinstance(around[-1], ast.Assign) else around[-1]  # targets come after the value
+    names = (node for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load))
     return frozenset(node.id for node in names if _end(node) <= (call.lineno, call.col_offset))
 
 
@@ -145,6 +146,7 @@ def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -
                     yield from _reads(block, after, {*assigned})
             case ast.Assign(targets):
                 yield from _loads(statement, after, assigned)
+                yield from (access for target in targets for access in _loads(target, (0, 0), assigned))
                 assigned |= {name for target in targets for name in _stored(target)}
             case ast.FunctionDef(args=arguments):
                 own = {node.arg for node in ast.walk(arguments) if isinstance(node, ast.arg)}

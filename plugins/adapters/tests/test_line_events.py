@@ -3,6 +3,7 @@
 import os
 import sys
 import threading
+import weakref
 
 import pytest
 import torch
@@ -31,9 +32,9 @@ def watch():
     """Provide a function that starts to report lines of SOURCE, and returns the script and the observer."""
     before, made = sys.gettrace(), []
 
-    def watch(lines, reached):
+    def watch(lines, reached, source=SOURCE):
         sys.settrace(None)
-        exec(compile(SOURCE, "script.py", "exec"), names := {})
+        exec(compile(source, "script.py", "exec"), names := {})
         made.append(events := LineEvents({("script.py", line) for line in lines}, [names], reached))
         events.install()
         events.start()
@@ -52,6 +53,17 @@ def test_lines_are_reported_until_the_stop_and_reading_variables_leaves_them_int
     script, events = watch([2, 7], lambda frame: seen.append((frame.f_lineno, named_variables(frame, ["kept"]))))
     assert script(int) == script(events.stop) == 4
     assert seen == [(7, {"kept": 1}), (2, {})]
+
+
+def test_a_deleted_variable_is_freed_although_it_was_read(watch):
+    source = "def script(make):\n made, is_freed = make()\n del made\n return is_freed()"
+
+    def make():
+        reference = weakref.ref(made := set())
+        return made, lambda: reference() is None
+
+    script, _ = watch([3], lambda frame: named_variables(frame, ["made"]), source)
+    assert script(make)
 
 
 def test_a_modules_call_is_not_traced_and_the_lines_after_it_are_reported(watch):

@@ -41,6 +41,7 @@ def execute(tmp_path, monkeypatch):
         ("main = a.process_index == 0\nfor _ in train():\n if main: a.write()", [(3, False, True)]),
         ("log = None\nif a.is_main_process: log = a\nfor _ in train():\n if log: log.write()", [(4, False, True)]),
         ("@a.rank_zero_only\ndef on_train_epoch_end(): pass\ntrain()", [(2, False, True)]),
+        ("def is_main_process(): return a() == 0\ntrain()\na(is_main_process())", [(3, False, False)]),
         ("def on_save(): a.save_model()\ntrain()", [(1, False, True)]),
     ],
 )
@@ -59,6 +60,7 @@ def test_only_main_only_code_that_is_still_to_come_counts(execute, source, expec
         ("def first(): return a.is_main_process", "if first(): a.write()", {"first"}),
         ("def is_main_process(): return a.get_rank() == 0", "if is_main_process(): a.write()", {"is_main_process"}),
         ("def first():\n rank = a.get('RANK')\n return rank == 0", "main = first()\n if main: a.write()", {"main"}),
+        ("def due(step): return step > 1 and a.is_main_process", "if due(_): a.write()", {"due"}),
         ("main = a.is_main_process", "if main: break", None),
         ("pass", "if a.is_main_process: a.write()", None),
     ],

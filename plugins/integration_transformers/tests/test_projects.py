@@ -68,6 +68,8 @@ def test_a_save_whose_test_has_another_workers_answer_is_named(tmp_path):
     ended = run_project(tmp_path, LOOP.with_stem("own_main_tests"), kills="w0@step-2", REPORTS="1")
     (warning,) = ended.summary["warnings"]
     assert "own_main_tests.py:21 (only its caller knows is_main)" in warning
+    assert "(more than 64 statements were due between two steps)" in warning
+    assert (tmp_path / "out/epoch0.pt").exists()
     assert sorted(path.name for path in tmp_path.glob("out/report*")) == ["report1.pt", "report2.pt"]
 
 

@@ -17,7 +17,7 @@ from typing import Any
 from torch.nn import Module
 
 from orch_runtime.api.patches import Patch
-from orch_runtime.api.training import calling_frames
+from orch_runtime.api.training import calling_frames, release_variables
 
 PATCH = Patch(
     "sys.settrace",
@@ -65,6 +65,11 @@ class LineEvents:
                 MONITORING.set_local_events(free[0], code, MONITORING.events.LINE)
             self._is_monitored = True
 
+    def can_report(self, file: str, lines: range) -> bool:
+        """Return whether the function with these lines was found. `gc.freeze()` hides those that are not running."""
+        codes = (code for code in self._codes.values() if code.co_filename == file)
+        return self.can_trace and any(line in lines for code in codes for _, _, line in code.co_lines())
+
     @property
     def can_trace(self) -> bool:
         """Whether no other tool, such as a debugger, has set a trace function."""
@@ -87,6 +92,7 @@ class LineEvents:
             nonlocal last_event
             if event != "return" and frame.f_lineno in lines:
                 last_event = event
+                release_variables(frame)
                 return
             sys.settrace(None)
             frame.f_trace, self._is_following = None, False
@@ -95,7 +101,7 @@ class LineEvents:
             self._resume()
             if not self._is_monitored:  # the next line may begin another statement
                 self._trace_line(frame, event, None)
-            _refresh_variables(frame)
+            release_variables(frame)
 
         frame.f_trace, self._is_following = trace, True
         PATCH.hook(sys.settrace, lambda *_: None)
@@ -135,7 +141,7 @@ class LineEvents:
         is_due = event == "line" and self._is_started and not self._is_following
         if is_due and (frame.f_code.co_filename, frame.f_lineno) in self._lines:
             self._reached(frame)
-            _refresh_variables(frame)
+        release_variables(frame)
 
 
 def _nested(code: CodeType) -> Iterator[CodeType]:
@@ -143,8 +149,3 @@ def _nested(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _nested(constant)
-
-
-def _refresh_variables(frame: FrameType) -> None:
-    """Refill the copy of a frame's variables, which reading empties and Python writes back after a trace function."""
-    frame.f_locals  # noqa: B018 - the access has the effect

@@ -121,7 +121,9 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int], 
             continue
         lines = range(node.lineno, max(node.lineno + 1, *(lines_of(part).stop for part in header(node))))
         owner = next((one.name for one in reversed(outer) if is_hook and isinstance(one, ast.ClassDef)), "")
-        site = Site(file, short, lines, bool(asked & WATCHED), _by_itself(node, outer[-1]), in_loop or is_hook, owner)
+        site = Site(
+            file, short, lines, bool(asked & WATCHED - helpers), _by_itself(node, outer[-1]), in_loop or is_hook, owner
+        )
         site = replace(site, follows_training=line is not None and not in_loop)
         if owner and isinstance(node, ast.FunctionDef) and node.args.args:
             site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
@@ -134,10 +136,20 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int], 
 
 
 def _holders(test: ast.expr, names: set[str]) -> frozenset[str]:
-    """Return the variables in `test` that have one of `names`, or whose attributes or items have one."""
-    parts = (one for one in ast.walk(test) if isinstance(one, ast.Name | ast.Attribute | ast.Subscript | ast.Call))
-    variables = (inner for part in parts if names_in([part]) & names for inner in ast.walk(part))
-    return frozenset(one.id for one in variables if isinstance(one, ast.Name))
+    """Return the variables in `test` that have one of `names`, or that hold an attribute or item with such a name."""
+    found = set()
+    for part in ast.walk(test):
+        match part:
+            case ast.Subscript(_, key) | ast.Call(_, [ast.Constant() as key, *_]):
+                name = name_of(key)
+            case _:
+                name = name_of(part)
+        root = part
+        while isinstance(root, ast.Attribute | ast.Subscript | ast.Call):
+            root = root.func if isinstance(root, ast.Call) else root.value
+        if name in names and isinstance(root, ast.Name):
+            found.add(root.id)
+    return frozenset(found)
 
 
 def _call_of(method: ast.FunctionDef) -> ast.stmt:

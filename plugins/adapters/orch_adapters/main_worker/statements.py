@@ -10,7 +10,7 @@ import ast
 import functools
 import inspect
 import sys
-from collections import deque
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -136,7 +136,8 @@ class MainStatements:
         self.is_repeating = self.is_in_trial = False
         self._at: dict[tuple[str, int], Site] = {}  # the watched and the traced sites, by file and line
         self._lines = LineEvents((), (), self.note)
-        self._noted: deque[_Noted] = deque(maxlen=MOST)
+        self._noted: list[_Noted] = []
+        self._dropped: dict[Site, Duty] = {}  # the last note of each site for which there was no room
         self._asked_at: dict[Site, int] = {}  # the instruction with which each site asks first
         self._skipped: dict[str, list[int]] = {}  # by site: the first and the last step after which it was due
         self._main: str | None = None  # of the last step
@@ -245,6 +246,10 @@ class MainStatements:
         self._noted.append(
             _Noted(duty, site, module, scope, context, variables, outer, Snapshot(self._objects), self._weights())
         )
+        if len(self._noted) > MOST:  # a site in an evaluation loop must not displace a save
+            ((crowding, _),) = Counter(one.site for one in self._noted).most_common(1)
+            oldest = next(number for number, one in enumerate(self._noted) if one.site is crowding)
+            self._dropped[crowding] = self._noted.pop(oldest).duty
 
     def pass_step(self) -> None:
         """Record that all code before the present step has run."""
@@ -279,7 +284,7 @@ class MainStatements:
         self._lines.start()
         for noted in self._noted:
             self._skipped.setdefault(str(noted.site), [noted.duty.step, 0])[1] = noted.duty.step
-        self._noted.clear()
+        self._noted, self._dropped = [], {}
         self._received = None
         if self._main is not None:
             self._skipped = {}
@@ -298,7 +303,9 @@ class MainStatements:
             return {**self._received, **state}
         if self._session.is_main or (self._main and self._main == self._session.main_worker):
             return state
-        return {**state, "due": [*map(self._packed, self._noted)], "skipped": {**self._skipped}}
+        why = [f"more than {MOST} statements were due between two steps"]
+        dropped = [{"duty": (*duty,), "site": str(site), "why": why} for site, duty in self._dropped.items()]
+        return {**state, "due": [*dropped, *map(self._packed, self._noted)], "skipped": {**self._skipped}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._received = state if "due" in state else None
@@ -383,8 +390,8 @@ class MainStatements:
                 f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
                 f"writes {files}: they may be incomplete up to step {step}"
             )
-        seen = {site for site in self.sites if site.is_watched or (site.is_traced and self._lines.can_trace)}
-        unwatched = [site for site in self.sites if not (site in seen or site.follows_training)]
+        traced = {site for site in self.sites if site.is_traced and self._lines.can_report(site.file, site.lines)}
+        unwatched = [site for site in self.sites if not (site.is_watched or site in traced or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
         certain = [str(site) for site in unwatched if site.in_training]
         for due in [one for one in received["due"] if self._journal.is_missing(Duty(*one["duty"]))]:
@@ -454,6 +461,9 @@ class MainStatements:
             undo.callback(set_device_generator_state, device_generator_state())
             for module in (module for model in prepared.models for module in model.modules()):
                 undo.callback(setattr, module, "training", module.training)
+            schedulers = [vars(one) for one in prepared if isinstance(one, torch.optim.lr_scheduler.LRScheduler)]
+            for settings in (*schedulers, *(group for one in prepared.optimizers for group in one.param_groups)):
+                undo.callback(settings.update, {**settings})
             undo.callback(now.restore, due["earlier"])
             undo.callback(setattr, self, "is_repeating", False)
             self.is_repeating = True

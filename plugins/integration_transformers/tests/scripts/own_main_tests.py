@@ -56,6 +56,9 @@ def main():
         log_epoch(epoch)
         if os.environ.get("REPORTS"):
             report(is_main, f"out/report{epoch}.pt")
+            for _ in range(70):
+                if is_main:
+                    os.stat("out")
 
 
 main()

@@ -82,6 +82,15 @@ def assign(frame: FrameType, values: Mapping[str, Any]) -> None:
             home[name] = value
 
 
+def release(frame: FrameType) -> None:
+    """Drop the copy of a frame's variables. A trace function calls this last.
+
+    Python would otherwise keep deleted objects alive in that copy, or write an emptied copy back to the variables.
+    """
+    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
+        _set(frame, {})
+
+
 def _set(frame: FrameType, values: Mapping[str, Any]) -> None:
     known = frame.f_locals
     known.update(values)

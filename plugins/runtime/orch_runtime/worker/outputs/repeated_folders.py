@@ -19,22 +19,22 @@ PATCH = Patch(
 )
 
 
-def allow_again(record: OutputRecord, step: Callable[[], int], may_be_mine: Callable[[str], bool]) -> None:
+def allow_again(record: OutputRecord, step: Callable[[], int], claim: Callable[[str], bool]) -> None:
     """Let the script create once more each folder of a stop, and each folder of a step that is repeated.
 
     Args:
         step: Returns the number of steps that precede the script's present code.
-        may_be_mine: Returns whether this process takes the place of the one that has created a folder.
+        claim: Returns whether this process takes the place of the one that has created a folder.
     """
     folders: dict[str, int | None] = {path: at for path, at in record.made_at.items() if at >= step()}
-    folders |= dict.fromkeys(record.paths(Use.CREATED_AT_STOP))
+    folders |= {path: None for path in record.paths(Use.CREATED_AT_STOP) if path not in record.made_at}
 
     def mkdir(original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
         try:
             original(path, *args, **options)
         except FileExistsError:
             folder = located(os.fsdecode(path)) if options.get("dir_fd") is None else ""
-            if folders.get(folder, -1) not in (None, step()) or not may_be_mine(folder):
+            if folders.get(folder, -1) not in (None, step()) or not claim(folder):
                 raise
             del folders[folder]
 

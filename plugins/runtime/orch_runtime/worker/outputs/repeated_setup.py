@@ -48,17 +48,20 @@ class RepeatedSetup:
         self._read: set[str] = set()
         self._changed: set[str] = set()
         self._appended: dict[str, int] = {}  # the earlier sizes of the job's files
-        self._backups = {*record.paths(Use.MOVED_IN_SETUP)}  # of earlier set-ups
+        self._backups = {*record.paths(Use.MOVED_IN_SETUP, None if record.has_trained else record.slot)}
         self._refreshed_at = 0.0
 
     def is_output(self, path: str) -> bool:
-        """Return whether the job's training has written `path`, or an earlier set-up has backed it up."""
+        """Return whether the job's training has written `path`."""
         now = time.time()
         if now > self._refreshed_at + REFRESH_S or _changed_at(path) >= self._refreshed_at - CLOCK_LAG_S:
             self._refreshed_at = now
             self._record.refresh()
-        is_backup = not self._backups.isdisjoint((path, *folders_above(path))) and path not in self._changed
-        return is_backup or self._record.is_output(path, self.began_at)
+        return self._record.is_output(path, self.began_at)
+
+    def _is_backup(self, path: str) -> bool:
+        """Return whether an earlier set-up has given this name to something that is older than the job."""
+        return not self._backups.isdisjoint((path, *folders_above(path))) and path not in self._changed
 
     def observe(self, event: FileEvent) -> None:
         path, operation = event.path, event.operation
@@ -68,7 +71,7 @@ class RepeatedSetup:
             return
         if self._hidden is not None and self._hidden.reveal(path) and not os.path.isdir(path):
             self._make_absent(event)
-        elif operation in DESTRUCTIVE and os.path.lexists(path) and self.is_output(path):
+        elif operation in DESTRUCTIVE and os.path.lexists(path) and (self.is_output(path) or self._is_backup(path)):
             self._keeper.keep(path, self._clash(path), copies=operation is Operation.TRUNCATE)
         elif operation is Operation.APPEND and path not in self._changed and not event.is_descriptor:
             is_known = self._record.use_of(path, self._record.slot) and not differences.is_of_tool(self._record, path)

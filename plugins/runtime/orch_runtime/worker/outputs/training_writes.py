@@ -53,14 +53,17 @@ class TrainingWrites:
     def begin(self) -> None:
         """End the set-up. Open binary files count as training's, because a compressor may keep all that it gets."""
         self._record.refresh()
-        repeated_folders.allow_again(self._record, self._position.step, self._may_have_made)
+        repeated_folders.allow_again(self._record, self._position.step, self._claim_folder)
         for path in self._writers.buffered:
             if os.path.isfile(path) and not is_text(path):
                 self._record.add(path, Use.WRITTEN | Use.HELD)
 
-    def _may_have_made(self, folder: str) -> bool:
-        """Return whether an earlier process of this slot has made `folder`, or any worker may run the present code."""
-        return not self.manner or Use.CREATED in self.earlier.get(folder, Use.NONE)
+    def _claim_folder(self, folder: str) -> bool:
+        """Record a folder as made in this step, if this slot has made it before or any worker may run this code."""
+        is_mine = not self.manner or Use.CREATED in self.earlier.get(folder, Use.NONE)
+        if is_mine and not self.stopped_epoch.is_running:
+            self._record.add_folder(folder, self._position.step())
+        return is_mine
 
     def note_open(self, path: str) -> None:
         """Note that this process knows of a file, so that it does not lose an earlier log by truncating it."""
