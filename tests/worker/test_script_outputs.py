@@ -18,6 +18,7 @@ import torch
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local.kept_files import KeptFiles
+from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
 
@@ -581,6 +582,19 @@ def test_files_of_several_workers_are_named(job, name, expected):
             job.train()
             append(name.format(rank), "row\n")
     assert [text.startswith(expected) for text in job.warnings] == [True]
+
+
+def test_a_growing_series_that_all_workers_save_gets_one_warning(job, monkeypatch):
+    monkeypatch.setattr(differences, "_group_test", lambda: "train.py:1")
+    for step in range(4):
+        for slot in ("w0", "w1"):
+            with job.worker(slot):
+                job.train()
+                os.makedirs(f"out/step-{step}", exist_ok=True)
+                for name in ("model", "optimizer", "scheduler"):
+                    torch.save(step, f"out/step-{step}/{name}.pt")
+        job.start_again(resumes=True)
+    assert {text.partition(". ")[0] for text in job.warnings} == {"workers besides the main one write out/"}
 
 
 def test_a_file_that_any_one_worker_writes_for_the_job_is_not_named(job):

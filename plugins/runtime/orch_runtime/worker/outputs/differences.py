@@ -5,6 +5,7 @@ import os
 import re
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from orch_core.contracts.ids import MAIN
@@ -14,6 +15,7 @@ from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
 NAMED, NAMED_LENGTH = 8, 300  # the paths in a message, and their characters
+FEW = 2
 SETUP_MINUTES = 10
 OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
@@ -56,7 +58,7 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
     of_others = [path for path, slots in writers.items() if slots != [MAIN] and record.is_adapted]
     if (shared or of_others) and (test := _group_test()):
         yield (
-            f"workers besides the main one write {listed(shared or of_others)}. "
+            f"workers besides the main one write {_by_folder(record, shared or of_others)}. "
             f"There is no process group, so a test like that in {test} is true "
             f"on every worker: ask the framework or `run.is_main`, or use `orch torchrun`"
         )
@@ -97,6 +99,18 @@ def second_folders(
         path for path in (*record.paths(Use.CREATED_IN_SETUP | Use.FOLDER), *dated) if os.path.dirname(path) in parents
     }
     return sorted(new | ((earlier - new) & used or earlier)) if earlier - new else []
+
+
+def _by_folder(record: OutputRecord, paths: Collection[str]) -> str:
+    """Return paths for a message that stays the same while a series of files grows, so that it is printed only once.
+
+    More than `FEW` paths are replaced by the outermost folder above them that the job has created.
+    """
+    groups: dict[str, list[str]] = defaultdict(list)
+    for path in paths:
+        made = [one for one in folders_above(path) if record.use_of(one) & (Use.CREATED | Use.CREATED_IN_SETUP)]
+        groups[f"{made[-1]}/" if made else path].append(path)
+    return listed(name for folder, group in groups.items() for name in ([folder] if len(group) > FEW else group))
 
 
 def _writers(record: OutputRecord, path: str) -> list[str]:
