@@ -185,6 +185,18 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 
 
 @hookspec(firstresult=True)
+def orch_prepare_program(package: str) -> None:
+    """Prepare a worker for an installed program that requires the framework (group ``orch.integration``).
+
+    Called before the program starts, because it may import the framework late. The result is ignored. This hook is not
+    stable.
+
+    Args:
+        package: The program's top-level package.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
     """Make a framework save and resume under `orch torchrun --autosave` (group ``orch.integration``).
 

@@ -229,6 +229,10 @@ class Plugins:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
 
+    def prepare_program(self, name: str, package: str) -> None:
+        """Let the adapter for the framework `name` prepare for the program in `package`, which requires it."""
+        self._call("integration", name, "orch_prepare_program", package=package)
+
     def autosave(self, name: str, after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
         """Let the adapter for the framework `name` save and resume the script, if it can."""
         self._call("integration", name, "orch_autosave", after_import=after_import, autosave=autosave)

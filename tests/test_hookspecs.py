@@ -47,6 +47,7 @@ def test_the_loader_knows_every_hook() -> None:
         "orch_count_servers",
         "orch_make_leader_rules",
         "orch_make_workers",
+        "orch_prepare_program",
         *BROADCASTS,
     }
 

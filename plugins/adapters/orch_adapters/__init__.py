@@ -24,6 +24,7 @@ from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
 from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle
 from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
+from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.sites import is_output
@@ -102,6 +103,7 @@ __all__ = [
     "script_frames",
     "settle",
     "share",
+    "share_time",
     "shift_readers",
     "show_world_size",
     "start",

@@ -38,6 +38,13 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     after_import("lightning_fabric.fabric", lambda: _guard_fabric("lightning_fabric.fabric"))
 
 
+@hookimpl
+def orch_prepare_program(package: str) -> None:
+    from orch_adapters import share_time
+
+    share_time(package)
+
+
 @functools.cache
 def adopt(framework: str) -> None:
     """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""

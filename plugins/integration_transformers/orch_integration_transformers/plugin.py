@@ -34,6 +34,13 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 
 
 @hookimpl
+def orch_prepare_program(package: str) -> None:
+    from orch_adapters import share_time
+
+    share_time(package)
+
+
+@hookimpl
 def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
     after_import("transformers.trainer", lambda: _save_trainers(autosave))
 

@@ -1,6 +1,8 @@
 """Accelerate loops that count steps get the batches of plain Python, also after stops and deaths."""
 
+import os
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -85,6 +87,18 @@ def test_a_resume_at_the_start_of_a_pass_keeps_the_save_of_an_earlier_phase(tmp_
 def test_a_variable_that_a_successor_changes_again_after_a_while_loop_is_named(tmp_path):
     _, ended = on_orch(tmp_path, SCRIPT, "mean_after_loop", "6", deaths="0@0", options=["--min-workers", "2"])
     assert "has changed total after the loop" in ended.summary["warnings"][0]
+
+
+def test_an_installed_program_that_imports_accelerate_late_has_one_folder(tmp_path):
+    (metadata := tmp_path / "site-packages" / "tool-1.dist-info").mkdir(parents=True)
+    (metadata / "METADATA").write_text("Name: tool\nVersion: 1\nRequires-Dist: accelerate>=1; extra == 'train'\n")
+    (metadata / "entry_points.txt").write_text("[console_scripts]\ntool-train = tool:main\n")
+    shutil.copy(SCRIPT.with_name("late_import.py"), metadata.parent / "tool.py")
+    (command := tmp_path / "tool-train").write_text("from tool import main\nmain()\n")
+    env = {"PYTHONPATH": os.pathsep.join([str(metadata.parent), *sys.path])}
+    on_orch(tmp_path / "orch", command, deaths="0@3", options=["--min-workers", "2"], env=env)
+    (folder,) = (tmp_path / "orch" / "out").iterdir()
+    assert sorted(os.listdir(folder)) == [f"step-{step}" for step in range(1, 7)]
 
 
 def test_an_iterator_that_outlasts_an_epoch_is_refused(tmp_path):

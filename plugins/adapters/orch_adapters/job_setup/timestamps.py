@@ -4,6 +4,7 @@
 the real time, and so does a script for orch's own API.
 """
 
+import functools
 import re
 import sys
 import time
@@ -25,8 +26,16 @@ LIBRARIES = ("hydra.core.utils",)
 
 #: Each time that the set-up has got, and the time of the same call in the job's first run.
 formatted: list[tuple[str, str]] = []
+_programs: set[str] = set()
 
 
+def share_time(package: str) -> None:
+    """Give all workers the same time from now on, also where the installed program in `package` formats it."""
+    _programs.add(package)
+    install()
+
+
+@functools.cache
 def install() -> None:
     PATCH.replace_function("strftime", _strftime, time)
 
@@ -34,7 +43,8 @@ def install() -> None:
 def _strftime(plain: Callable[..., str], pattern: str, *when: Any) -> str:
     text, caller = plain(pattern, *when), sys._getframe().f_back
     module = "" if caller is None else caller.f_globals.get("__name__", "")
-    if len(formatted) >= MOST or not (module in LIBRARIES or is_own_module(module)):
+    is_scripts = module in LIBRARIES or module.partition(".")[0] in _programs or is_own_module(module)
+    if len(formatted) >= MOST or not is_scripts:
         return text
     if (session := session_in_setup()) is None or session.uses_own_api or (when and not _is_now(when[0])):
         return text

@@ -25,7 +25,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import CodeVersion
-from orch_runtime.local import code_archive, local_ranks, setenv_race, stack_dumps, step_journal
+from orch_runtime.local import code_archive, installed_program, local_ranks, setenv_race, stack_dumps, step_journal
 from orch_runtime.local import lifeline as lifelines
 from orch_runtime.local.own_code import PACKAGES
 from orch_runtime.local.shared_memory import attach
@@ -109,14 +109,18 @@ def activate_integrations(session: Session) -> None:
     """Call each installed integration plugin when the script imports the framework that it is named after.
 
     So a script that does not use the framework loads nothing of the plugin, and one that does needs no change. A forked
-    worker may have the module already; then the plugin is called before the script starts.
+    worker may have the module already; then the plugin is called before the script starts. An installed program that
+    requires the framework is announced to the plugin at once.
 
     The generators are seeded now. A framework script does not call ``orch.init()``, and its workers must build the same
     model even if it sets no seed. A seed that it does set comes later, and wins.
     """
     imports, installed = ImportHooks(), plugins.installed()
+    found = installed_program.find(session.setting.spec.script, is_module=session.setting.spec.module)
     session.seed_all()
     for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == missing_init.KIND):
+        if found is not None and name in found.requirements:
+            installed.prepare_program(name, found.package)
         imports.after(name, partial(installed.integrate, name, imports.after))
     split_by_rank.install(imports.after)
     imports.install()

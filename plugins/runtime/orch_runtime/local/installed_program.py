@@ -1,0 +1,32 @@
+"""The package and requirements of a script that is an installed program, as its distribution declares them."""
+
+import os
+import re
+from dataclasses import dataclass
+from importlib.metadata import entry_points
+
+
+@dataclass(frozen=True, slots=True)
+class InstalledProgram:
+    """A package that provides a command.
+
+    Attributes:
+        package: The name of the top-level package.
+        requirements: The distributions that it or any of its extras requires, spelled like modules.
+    """
+
+    package: str
+    requirements: frozenset[str]
+
+
+def find(script: str, *, is_module: bool) -> InstalledProgram | None:
+    """Return the program that provides the command or module `script`, or None if `script` is not part of one."""
+    if not is_module and script.endswith(".py"):
+        return None
+    for entry in entry_points(group="console_scripts"):
+        package = re.split("[.:]", entry.value)[0]
+        is_match = package == script.partition(".")[0] if is_module else entry.name == os.path.basename(script)
+        if is_match and entry.dist is not None:
+            names = (re.split(r"[^\w.-]", text)[0] for text in entry.dist.requires or ())
+            return InstalledProgram(package, frozenset(name.lower().replace("-", "_") for name in names))
+    return None
