@@ -42,6 +42,7 @@ def execute(tmp_path, monkeypatch):
         ("log = None\nif a.is_main_process: log = a\nfor _ in train():\n if log: log.write()", [(4, False, True)]),
         ("@a.rank_zero_only\ndef on_train_epoch_end(): pass\ntrain()", [(2, False, True)]),
         ("def is_main_process(): return a() == 0\ntrain()\na(is_main_process())", [(3, False, False)]),
+        ("noise = a.make(a.process_index)\nfor _ in train():\n if noise is not None: a.apply()", []),
         ("def on_save(): a.save_model()\ntrain()", [(1, False, True)]),
     ],
 )

@@ -259,11 +259,19 @@ def _aliases(tree: ast.AST, helpers: Set[str]) -> Iterator[str]:
         if (
             (_asked(node, helpers=helpers) or (names_in([node.value]) & RANKS and "rank" in targets))
             and not is_output(node)
-            and not getattr(node.value, "keywords", ())
+            and not _only_passes_on(node.value, helpers)
         ):
             yield from targets
         elif any(isinstance(one, ast.If) and _asked(one, helpers=helpers) for one in outer):
             yield from targets & empty
+
+
+def _only_passes_on(value: ast.expr, helpers: Set[str]) -> bool:
+    """Return whether a value is the result of a call that gets the rank as an argument, such as ``build(x, rank)``."""
+    if not isinstance(value, ast.Call):
+        return False
+    answering = {"int", "bool", "get", "getenv", *UNWATCHED, *WATCHED, *helpers}
+    return bool(value.keywords) or not names_in([value.func]) & answering
 
 
 def _by_itself(node: ast.stmt, parent: ast.AST) -> ast.stmt | None:
