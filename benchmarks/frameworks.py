@@ -3,6 +3,7 @@
     python benchmarks/frameworks.py [--pairs 3] [--steps 40] [--workers 2] [--only NAME ...] [--json]
 
 Runs alternate and use the same global batch. A speed of 1.25 means 1.25 times as many steps per second under orch.
+`main-only` is the Accelerate script with a row that only the main process logs in every step.
 """
 
 import argparse
@@ -19,7 +20,7 @@ from throughput import HANG_S, TORCHRUN, run
 from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "gpt2_in_frameworks.py"
-FRAMEWORKS = ("trainer", "accelerate", "lightning")
+FRAMEWORKS = ("trainer", "accelerate", "main-only", "lightning")
 
 
 def step_s(launcher: str, framework: str, options: argparse.Namespace) -> float:

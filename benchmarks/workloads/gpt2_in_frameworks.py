@@ -1,12 +1,13 @@
 """A small GPT-2 under a framework, for `orch run` and for torchrun (benchmarks/frameworks.py).
 
-gpt2_in_frameworks.py {trainer,accelerate,lightning} STEPS FILE
+gpt2_in_frameworks.py {trainer,accelerate,main-only,lightning} STEPS FILE
 """
 
 import os
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ def trainer(model: Any, rows: Any) -> None:
     Trainer(model, args, train_dataset=rows).train()
 
 
-def accelerate(model: Any, rows: Any) -> None:
+def accelerate(model: Any, rows: Any, log: Callable[[object], object] = bool) -> None:
     from accelerate import Accelerator
 
     accelerator, optimizer = Accelerator(cpu=True), torch.optim.AdamW(model.parameters())
@@ -46,7 +47,14 @@ def accelerate(model: Any, rows: Any) -> None:
             accelerator.backward(model(**batch).loss)
             optimizer.step()
             optimizer.zero_grad()
+            log(len(batch))
     accelerator.end_training()
+
+
+def main_only(model: Any, rows: Any) -> None:
+    from main_only_log import append_row
+
+    accelerate(model, rows, append_row)
 
 
 def lightning(model: Any, rows: Any) -> None:
@@ -75,7 +83,7 @@ def main() -> None:
     rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(WORDS, (steps * BATCH, LENGTH))]
     ended: list[float] = []
     register_optimizer_step_post_hook(lambda *_: ended.append(time.perf_counter()))
-    {"trainer": trainer, "accelerate": accelerate, "lightning": lightning}[name](model, rows)
+    {"trainer": trainer, "accelerate": accelerate, "main-only": main_only, "lightning": lightning}[name](model, rows)
     if len(ended) != steps:
         raise RuntimeError(f"{len(ended)} steps were made instead of {steps}: the processes have not shared the data")
     if os.environ["RANK"] == "0":
