@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
+from orch_adapters.object_scopes import drawing
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Generators, as_rank_zero
 
@@ -56,7 +57,7 @@ class EpochOrder:
 
     def of(self, epoch: int) -> list[Any]:
         """Return the micro-batches of `epoch`, which must not be earlier than the epoch of the previous call."""
-        with self._own_generators():
+        with self._own_generators(), drawing(_chain(self.batch_sampler) if self._epoch < epoch else ()):
             while self._epoch < epoch:
                 self._begin_next_epoch()
                 self._batches = self._draw(needed=self._epoch == epoch)

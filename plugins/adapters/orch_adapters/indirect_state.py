@@ -1,4 +1,4 @@
-"""The script's state outside its training variables: other modules, class attributes, closures and data sets.
+"""The script's state outside its training variables: other modules, classes, closures, data and library layers.
 
 These places are too many to compare in every step, so they are read only when a state is sent or stored. Each module,
 class, closure or data set passes on whole or is named, because a flag such as `is_open` is wrong without its handle.
@@ -6,21 +6,24 @@ class, closure or data set passes on whole or is named, because a flag such as `
 
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from enum import Enum
 from types import FunctionType
 from typing import Any
 
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from orch_adapters import object_changes
 from orch_adapters.iterator_positions import advanced, idle_iterators
 from orch_adapters.object_changes import UNSENDABLE, Changes
+from orch_adapters.object_scopes import ClassAttributes, ClosureVariables, LayerSettings, SamplerSettings
 from orch_adapters.script_state import NAMED, ScriptState
 from orch_adapters.script_variables import Path, ScriptObjects, Table, is_own_module, shown
 from orch_runtime.api.training import is_installed_file
 
+INNER = ("base_dataloader", "dataset", "sampler", "batch_sampler")  # attributes that lead to further places
+LAYERS = "<layers>"  # the name of a scope
 SENT_BYTES = 64 << 20  # for each place, so that a data set's cache does not fill the checkpoints
 
 
@@ -49,6 +52,7 @@ class IndirectState:
         seen = set[int]()
         for name, value in [*((shown(path), one) for path, one in direct.unlisted.items()), *named]:
             scopes |= self._places_in(name, value, seen)
+        scopes[LAYERS] = LayerSettings(self._library_layers(direct))
         self._objects.scopes, self._objects.listed_elsewhere = scopes, {*direct.ids.values()}
         self._objects.extend({}, (), (), self._direct.prepared)
         self._state.begin()
@@ -58,26 +62,35 @@ class IndirectState:
         marks = idle_iterators(watched)
         self._iterators = Table({path: watched.entries[path] for path in marks}), marks
 
+    def _library_layers(self, direct: Table) -> dict[str, nn.Module]:
+        """Return the modules whose attributes `direct` does not list, by name."""
+        models = {path: one.value for path, one in direct.entries.items() if one.detail == "module"}
+        named = (one for path, model in models.items() for one in model.named_modules(prefix=shown(path)))
+        return {name: layer for name, layer in named if not self._direct.is_watched(layer)}
+
     def _places_in(self, name: str, value: Any, seen: set[int]) -> dict[str, Any]:
-        """Return the scopes within a class, a function, a data set or a loader, unless `seen` has its id."""
+        """Return the scopes within a class, a function, a data set, a sampler or a loader, unless `seen` has its id."""
         kind = type(value)
-        if id(value) in seen or not issubclass(kind, type | FunctionType | Dataset | DataLoader):
+        if id(value) in seen or not issubclass(kind, type | FunctionType | Dataset | DataLoader | Sampler):
             return {}
         seen.add(id(value))
         if issubclass(kind, type):
             is_plain = _is_of_project(value.__module__) and not issubclass(value, Enum)
-            return {value.__qualname__: _ClassAttributes(value)} if is_plain else {}
+            return {value.__qualname__: ClassAttributes(value)} if is_plain else {}
         if kind is FunctionType:
             is_running = f"{value.__qualname__.rpartition('.<locals>.')[0]}()" in self._direct.scopes
             has_own = value.__closure__ and not is_running and _is_of_project(value.__globals__.get("__name__", ""))
-            return {f"{name}()": _Closure(value)} if has_own else {}
+            return {f"{name}()": ClosureVariables(value)} if has_own else {}
         if issubclass(kind, IterableDataset):  # its lanes have the state
             return {}
-        is_known = issubclass(kind, Dataset) and (_is_of_project(kind.__module__) or kind.__module__[:6] == "torch.")
-        found = {name: vars(value)} if is_known else {}
-        parts = vars(value).get("datasets")
-        for number, inner in enumerate([vars(value).get("dataset"), *(parts if isinstance(parts, list) else ())]):
-            found |= self._places_in(f"{name}.datasets[{number - 1}]" if number else f"{name}.dataset", inner, seen)
+        found: dict[str, Any] = {}
+        if not issubclass(kind, DataLoader) and (_is_of_project(kind.__module__) or kind.__module__[:6] == "torch."):
+            found[name] = SamplerSettings(value) if issubclass(kind, Sampler) else vars(value)
+        inner = {f"{name}.{part}": vars(value).get(part) for part in INNER}
+        if isinstance(datasets := vars(value).get("datasets"), list):
+            inner |= {f"{name}.datasets[{number}]": one for number, one in enumerate(datasets)}
+        for own_name, one in inner.items():
+            found |= self._places_in(own_name, one, seen)
         return found
 
     @property
@@ -89,18 +102,18 @@ class IndirectState:
         state, entries = self._state.state_dict(), self._objects.table().entries
         by_scope: dict[str, Changes] = defaultdict(dict)
         for path, change in state["changes"].items():
-            by_scope[path[0]][path] = change
+            holder = self._objects.scopes[path[0]]
+            if not isinstance(holder, SamplerSettings) or holder.is_observed:
+                by_scope[path[0]][path] = change
         handles = {path for path in self._unset if path not in entries or _is_unsendable(state["changes"], path)}
-        lost = [*map(self._shown, advanced(*self._iterators))]
+        sent, lost = Changes(), [*map(self._shown, advanced(*self._iterators))]
         for scope, changes in by_scope.items():
-            is_plain = not any(path[0] == scope for path in handles) and all(
-                not _is_unsendable(changes, path) for path in changes
-            )
-            if not (is_plain and object_changes.can_send([value for _, value in changes.values()], SENT_BYTES)):
+            if _can_send(changes) and not any(path[0] == scope for path in handles):
+                sent |= changes
+            else:
                 lost += [self._shown(path[:2]) for path in changes if path not in handles]
-                state["changes"] = {path: one for path, one in state["changes"].items() if path[0] != scope}
-        links = {path: one for path, one in state["links"].items() if path in state["changes"]}
-        return state | {"links": links, "lost": [*dict.fromkeys(lost)]}
+        links = {path: one for path, one in state["links"].items() if path in sent}
+        return state | {"changes": sent, "links": links, "lost": [*dict.fromkeys(lost)]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._state.load_state_dict(state)
@@ -121,33 +134,9 @@ class IndirectState:
         return f"{path[0]}.{shown(path)}" if path[0] in self._objects.scopes else shown(path)
 
 
-class _ClassAttributes:
-    """The attributes that a class defines itself, as a scope."""
-
-    def __init__(self, kind: type) -> None:
-        self._kind = kind
-
-    def items(self) -> Iterator[tuple[str, Any]]:
-        return ((name, one) for name, one in [*vars(self._kind).items()] if not hasattr(type(one), "__get__"))
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        setattr(self._kind, name, value)
-
-
-class _Closure:
-    """The variables that a function shares with the function that has defined it, as a scope."""
-
-    def __init__(self, function: FunctionType) -> None:
-        self._cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-
-    def items(self) -> Iterator[tuple[str, Any]]:
-        for name, cell in self._cells.items():
-            with suppress(ValueError):  # the variable has no value
-                yield name, cell.cell_contents
-
-    def __setitem__(self, name: str, value: Any) -> None:
-        if name in self._cells:  # a resumed script may have lost it
-            self._cells[name].cell_contents = value
+def _can_send(changes: Changes) -> bool:
+    is_plain = not any(_is_unsendable(changes, path) for path in changes)
+    return is_plain and object_changes.can_send([value for _, value in changes.values()], SENT_BYTES)
 
 
 def _is_unsendable(changes: Changes, path: Path) -> bool:

@@ -7,7 +7,8 @@ from types import ModuleType
 import pytest
 import torch
 
-from orch_adapters import indirect_state
+from orch_adapters import indirect_state, object_scopes
+from orch_adapters.batch_order import EpochOrder
 from orch_adapters.indirect_state import IndirectState
 from orch_adapters.script_variables import ScriptObjects
 
@@ -21,6 +22,14 @@ class Progress:
 class Samples(torch.utils.data.Dataset):
     def __init__(self):
         self.order, self.cache = [0, 1, 2], {}
+
+class Curriculum(torch.utils.data.Sampler):
+    def __init__(self):
+        self.offset, self.draws = 0, 0
+
+    def __iter__(self):
+        self.draws += 1
+        return iter([self.offset + self.draws])
 
 def counter():
     count = 0
@@ -38,10 +47,17 @@ def start(monkeypatch):
 
     def start():
         monkeypatch.setitem(sys.modules, "tally", module := ModuleType("tally"))
+        monkeypatch.setattr(object_scopes, "_changed_by_draws", {})
         monkeypatch.setattr(indirect_state, "_is_of_project", "tally".__eq__)
         exec(SOURCE, vars(module))
-        loader = torch.utils.data.DataLoader(torch.utils.data.Subset(module.Samples(), [0]))
-        variables = {"add": module.counter(), "loader": loader}
+        loader = torch.utils.data.DataLoader(
+            torch.utils.data.Subset(module.Samples(), [0]), sampler=module.Curriculum()
+        )
+        variables = {
+            "add": module.counter(),
+            "loader": loader,
+            "model": torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.ELU()),
+        }
         (state := IndirectState(ScriptObjects({"__main__": variables}))).begin(names_iterators=True)
         return module, variables, state
 
@@ -50,7 +66,7 @@ def start(monkeypatch):
 
 def pass_on(state, new):
     warnings = []
-    new.load_state_dict(state.state_dict())
+    new.load_state_dict(state)
     new.report_losses(warnings.append)
     return [text.partition(" changed during training")[0] for text in warnings]
 
@@ -59,19 +75,39 @@ def test_plain_changes_arrive(start):
     tally, variables, state = start()
     tally.totals["loss"], tally.Progress.steps = 2.0, variables["add"](3)
     variables["loader"].dataset.dataset.order.reverse()
-    tally, variables, new = start()
+    next(iter(variables["loader"].sampler))  # not through orch, which would not know of this change
+    state, (tally, variables, new) = state.state_dict(), start()
     assert pass_on(state, new) == []
     assert (tally.totals, tally.Progress.steps, variables["add"](0)) == ({"loss": 2.0}, 3, 3)
     assert variables["loader"].dataset.dataset.order == [2, 1, 0]
+    assert variables["loader"].sampler.draws == 0
+
+
+def test_the_settings_of_library_layers_arrive(start):
+    _, variables, state = start()
+    variables["model"][0].p, variables["model"][1].alpha = 0, 0.25
+    state, (_, variables, new) = state.state_dict(), start()
+    assert (pass_on(state, new), variables["model"][0].p, variables["model"][1].alpha) == ([], 0, 0.25)
+
+
+def test_a_sampler_gets_what_the_script_has_set_but_repeats_its_own_draws(start, monkeypatch):
+    monkeypatch.setattr(object_scopes, "is_own", lambda kind: kind.__module__ == "tally")
+    _, variables, state = start()
+    order = EpochOrder(variables["loader"].batch_sampler)
+    order.of(0)
+    variables["loader"].sampler.offset = 10
+    assert order.of(1) == [[12]]
+    state, (_, variables, new) = state.state_dict(), start()
+    assert (pass_on(state, new), EpochOrder(variables["loader"].batch_sampler).of(1)) == ([], [[12]])
 
 
 @pytest.mark.parametrize("handle", [io.StringIO(), object()])
 def test_a_flag_does_not_arrive_without_its_handle(start, handle):
     tally, _, state = start()
     tally.handle = handle
-    assert pass_on(state, start()[2]) == []
+    assert pass_on(state.state_dict(), start()[2]) == []
     tally.is_open, tally.Progress.steps = True, 1
-    tally, _, new = start()
+    state, (tally, _, new) = state.state_dict(), start()
     assert (pass_on(state, new), tally.is_open, tally.Progress.steps) == (["tally.is_open"], False, 1)
 
 
@@ -80,5 +116,5 @@ def test_a_large_cache_and_an_advanced_iterator_are_named(start, monkeypatch):
     tally, variables, state = start()
     variables["loader"].dataset.dataset.cache |= {0: torch.zeros(20), 1: torch.zeros(20)}
     next(tally.numbers)
-    assert pass_on(state, start()[2]) == ["tally.numbers, loader.dataset.dataset.cache"]
+    assert pass_on(state.state_dict(), start()[2]) == ["tally.numbers, loader.dataset.dataset.cache"]
     assert state.state_dict()["changes"] == {}

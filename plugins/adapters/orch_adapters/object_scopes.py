@@ -1,0 +1,102 @@
+"""Classes, closures, samplers and layers, each presented as a scope: a mapping from names to values that can be set."""
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from orch_adapters.script_state import fingerprint_of
+from orch_adapters.script_variables import COLLECTIONS, SCALARS, Entry, Kind, is_own
+
+_changed_by_draws: dict[int, set[str]] = {}  # the names of attributes, by the id of their sampler
+
+
+class ClassAttributes:
+    """The attributes that a class defines itself, without methods and properties."""
+
+    def __init__(self, kind: type) -> None:
+        self._kind = kind
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        return ((name, one) for name, one in [*vars(self._kind).items()] if not hasattr(type(one), "__get__"))
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        setattr(self._kind, name, value)
+
+
+class ClosureVariables:
+    """The variables that a function shares with the function that has defined it."""
+
+    def __init__(self, function: FunctionType) -> None:
+        self._cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        for name, cell in self._cells.items():
+            with suppress(ValueError):  # the variable has no value
+                yield name, cell.cell_contents
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self._cells:  # a resumed script may have lost it
+            self._cells[name].cell_contents = value
+
+
+class SamplerSettings:
+    """The plain attributes of a sampler, except those that it changes itself: a new worker repeats all of its draws."""
+
+    def __init__(self, sampler: object) -> None:
+        self._sampler = sampler
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether `drawing` has seen the sampler, so that its own changes are known."""
+        return id(self._sampler) in _changed_by_draws
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        plain, drawn = (*SCALARS, *COLLECTIONS, Tensor, np.ndarray), _changed_by_draws.get(id(self._sampler), ())
+        return (
+            (name, one) for name, one in vars(self._sampler).items() if isinstance(one, plain) and name not in drawn
+        )
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        vars(self._sampler)[name] = value
+
+
+@contextmanager
+def drawing(samplers: Collection[object]) -> Iterator[None]:
+    """Record which attributes the script's own samplers change while the block draws from them."""
+
+    def marks(sampler: object) -> set[tuple[str, Any]]:
+        return {(name, fingerprint_of(Entry(Kind.VALUE, one))) for name, one in SamplerSettings(sampler).items()}
+
+    for one in samplers:
+        _changed_by_draws.setdefault(id(one), set())
+    before = [(one, marks(one)) for one in samplers if is_own(type(one)) and hasattr(one, "__dict__")]
+    yield
+    for sampler, earlier in before:
+        _changed_by_draws[id(sampler)].update(name for name, _ in earlier ^ marks(sampler))
+
+
+class LayerSettings:
+    """The floating-point attributes of layers, such as a dropout's `p`, by their dotted names.
+
+    Other attributes of a library's layers are mostly caches and their keys.
+    """
+
+    def __init__(self, layers: Mapping[str, nn.Module]) -> None:
+        self._layers = layers
+        self._known = set[str]()  # these count even if the script assigns 0
+
+    def items(self) -> Iterator[tuple[str, Any]]:
+        for prefix, layer in self._layers.items():
+            for name, value in vars(layer).items():
+                if isinstance(value, float) or (type(value) is int and f"{prefix}.{name}" in self._known):
+                    self._known.add(f"{prefix}.{name}")
+                    yield f"{prefix}.{name}", value
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        prefix, _, attribute = name.rpartition(".")
+        if prefix in self._layers:  # a resumed script may have lost it
+            vars(self._layers[prefix])[attribute] = value
