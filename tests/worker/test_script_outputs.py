@@ -429,6 +429,19 @@ def test_a_resume_keeps_and_names_more_than_a_row_from_the_stop(job, write):
     assert job.warnings == ["rows also has the lines that the script appended when the job was stopped"]
 
 
+def test_a_resume_removes_the_compressed_row_of_a_stopped_epoch(job):
+    with job.worker(is_adapted=False) as outputs:
+        job.train()
+        for row in ("1\n", "half\n"):
+            with gzip.open("rows.gz", "at") as file:
+                file.write(row)
+            outputs.stop_epoch()
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.train()
+    assert (gzip.decompress(Path("rows.gz").read_bytes()), job.warnings) == (b"1\n", [])
+
+
 def test_a_set_up_that_rotates_its_backup_again_keeps_the_earlier_experiment(job):
     os.mkdir("out")
     Path("out/model").write_text("last week")

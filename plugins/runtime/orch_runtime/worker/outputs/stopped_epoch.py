@@ -5,13 +5,14 @@ training. So the resumed job prints and removes them, unless anything else has b
 lines from one write stay and are named, because they may be finished steps' rows that the script had collected.
 """
 
+import gzip
 import os
 import sys
 import zlib
 from collections import Counter
 from collections.abc import Callable
 
-from orch_runtime.local.kept_files import is_text, shown
+from orch_runtime.local.kept_files import shown
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Provisional
 
@@ -39,7 +40,7 @@ class StoppedEpoch:
         while self._sizes:
             path, start = self._sizes.popitem()
             rows = _appended(path, start)
-            are_rows = rows is not None and len(rows.splitlines()) <= self._writes[path]
+            are_rows = rows is not None and _is_text_of(_decompressed(rows), lines=self._writes[path])
             self._record.add_provisional(path, Provisional(step, start, zlib.crc32(rows or b"") if are_rows else None))
 
     def remove_rows(self, step: int) -> None:
@@ -54,14 +55,28 @@ class StoppedEpoch:
                 continue
             with self._writers.rewritten([path]) as in_use:
                 os.truncate(path, rows.start) if rows.start or in_use else os.unlink(path)
-            text = removed.decode(errors="replace")
+            text = _decompressed(removed).decode(errors="replace")
             print(f"orch: {shown(path)} loses what the script appended at the stop: {text!r}", file=sys.stderr)
 
 
 def _appended(path: str, start: int) -> bytes | None:
-    """Return a text file from `start` to its end, or None if that is too long or no such file."""
-    if not (os.path.isfile(path) and 0 <= size_of(path) - start <= REMOVED_BYTES and is_text(path)):
+    """Return a file from `start` to its end, or None if that is too long or no file."""
+    if not (os.path.isfile(path) and 0 <= size_of(path) - start <= REMOVED_BYTES):
         return None
     with open(path, "rb") as file:
         file.seek(start)
         return file.read()
+
+
+def _decompressed(data: bytes) -> bytes:
+    """Return the contents of `data` if it consists of whole gzip members, and otherwise `data` itself."""
+    try:
+        return gzip.decompress(data)
+    except (OSError, EOFError, zlib.error):
+        return data
+
+
+def _is_text_of(data: bytes, *, lines: int) -> bool:
+    """Return whether `data` is text with at most this many lines."""
+    is_text = b"\0" not in data and "\ufffd" not in data.decode(errors="replace")
+    return is_text and len(data.splitlines()) <= lines
