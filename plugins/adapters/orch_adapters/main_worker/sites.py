@@ -201,6 +201,8 @@ def name_of(node: ast.AST) -> str:
     match node:
         case ast.Attribute(owner, "save") if name_of(owner) == "accelerator":
             return "accelerator.save"
+        case ast.Attribute(owner, "rank") if name_of(owner) == "rank_zero_only":
+            return "RANK"
         case ast.Attribute(owner, "experiment") if name_of(owner) == "logger":
             return "logger.experiment"
         case ast.Name(name) | ast.Attribute(_, name) | ast.Constant(str(name)):

@@ -25,6 +25,7 @@ from orch_adapters import object_changes
 from orch_adapters.main_worker import sites
 from orch_adapters.main_worker.journal import Duty, journal_of
 from orch_adapters.main_worker.line_events import LineEvents
+from orch_adapters.main_worker.prepared_settings import PreparedSettings
 from orch_adapters.main_worker.sites import Site
 from orch_adapters.main_worker.variables import MainVariables
 from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
@@ -74,7 +75,7 @@ class _Noted:
     site: Site
     module: str
     scope: str
-    context: Mapping[str, Any]  # the epoch, and the modes of the models and of autograd
+    context: Mapping[str, Any]  # the epoch, the prepared objects' settings, and the mode of autograd
     variables: Mapping[str, Any]
     outer: Mapping[str, str]  # the scopes of those that belong to enclosing functions
     objects: Snapshot
@@ -149,6 +150,7 @@ class MainStatements:
         """Report the duties to the job, and start observing. Frameworks always leave their last saves to the main."""
         global _active
         _active = self
+        self._settings = PreparedSettings(self._session.prepared)
         kinds = {kind for one in self._known_objects().values() for kind in type(one).__mro__}
         in_use = {"", *(kind.__name__ for kind in kinds)}
         found = [] if self._session.folder is None else sites.find(sys._getframe(), self.library_methods)
@@ -237,6 +239,7 @@ class MainStatements:
             "epoch": self._session.epoch,
             "logged": self.log_position(),
             "modes": modes,
+            "settings": self._settings.read(),
             "has_gradients": torch.is_grad_enabled(),
         }
         enclosing = f"{scope.rpartition('.<locals>.')[0]}()"
@@ -461,9 +464,6 @@ class MainStatements:
             undo.callback(set_device_generator_state, device_generator_state())
             for module in (module for model in prepared.models for module in model.modules()):
                 undo.callback(setattr, module, "training", module.training)
-            schedulers = [vars(one) for one in prepared if isinstance(one, torch.optim.lr_scheduler.LRScheduler)]
-            for settings in (*schedulers, *(group for one in prepared.optimizers for group in one.param_groups)):
-                undo.callback(settings.update, {**settings})
             undo.callback(now.restore, due["earlier"])
             undo.callback(setattr, self, "is_repeating", False)
             self.is_repeating = True
@@ -471,7 +471,7 @@ class MainStatements:
             for module, mode in zip(prepared.models, due["modes"], strict=True):
                 if module.training != mode:
                     module.train(mode)
-            with torch.set_grad_enabled(due["has_gradients"]):
+            with self._settings.showing(due.get("settings", {})), torch.set_grad_enabled(due["has_gradients"]):
                 yield
 
 

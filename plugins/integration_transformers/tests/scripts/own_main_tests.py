@@ -35,7 +35,7 @@ def main():
 
     def log_epoch(epoch):
         if is_main:
-            print(epoch, step, file=log, flush=True)
+            print(epoch, step, optimizer.param_groups[0]["lr"], file=log, flush=True)
 
     for epoch in range(3):
         for x in loader:
@@ -54,6 +54,7 @@ def main():
             reach(f"row-{epoch}")
         export(model, f"out/export{epoch}.pt")
         log_epoch(epoch)
+        optimizer.param_groups[0]["lr"] /= 2
         if os.environ.get("REPORTS"):
             report(is_main, f"out/report{epoch}.pt")
             for _ in range(70):
