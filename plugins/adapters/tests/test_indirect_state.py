@@ -1,4 +1,4 @@
-"""What a new worker receives of other modules, class attributes, closures and data sets."""
+"""Tests of the state that a new worker receives from other modules, classes, closures, data and layers."""
 
 import io
 import sys

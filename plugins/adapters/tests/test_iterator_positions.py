@@ -1,4 +1,4 @@
-"""Which of a script's iterators have advanced."""
+"""Tests of the marks that show whether a script's iterator has advanced."""
 
 import itertools
 
