@@ -28,7 +28,7 @@ from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.sites import is_output
-from orch_adapters.main_worker.statements import is_repeating, watch
+from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.rank_state import RankObjects, RankState
@@ -81,6 +81,7 @@ __all__ = [
     "from_main",
     "idle_iterators",
     "install_setup",
+    "is_behind_own_test",
     "is_from_earlier_release",
     "is_output",
     "is_own",

@@ -20,7 +20,7 @@ from itertools import islice
 from types import CodeType, FrameType
 from typing import TypeGuard
 
-from orch_adapters import is_own_module, parsed, script_frames
+from orch_adapters import is_behind_own_test, is_own_module, parsed, script_frames
 
 Loop = ast.For | ast.While
 MAIN_TEST = re.compile(r"main_process|process_index|is_main|rank\b", re.IGNORECASE)
@@ -174,9 +174,10 @@ def names_in(loop: Loop) -> set[str]:
 
 
 def is_for_main(frame: FrameType | None) -> bool:
-    """Return whether the script is inside an `if accelerator.is_main_process:`."""
+    """Return whether the script is inside an `if accelerator.is_main_process:`, or a test of its own like it."""
     callers = script_frames(frame)
-    return any(one.f_lineno in lines for one in callers for lines in _main_only(one.f_code.co_filename))
+    is_named = any(one.f_lineno in lines for one in callers for lines in _main_only(one.f_code.co_filename))
+    return is_named or any(map(is_behind_own_test, callers))
 
 
 def _is_guard(node: ast.AST) -> TypeGuard[ast.If]:

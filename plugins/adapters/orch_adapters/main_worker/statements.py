@@ -93,6 +93,12 @@ def is_repeating() -> bool:
     return _active is not None and _active.is_repeating
 
 
+def is_behind_own_test(frame: FrameType) -> bool:
+    """Return whether `frame` is in a statement that tests a stored rank or a helper function of the script."""
+    found = () if _active is None else (site for site in _active.sites if site.file == frame.f_code.co_filename)
+    return any(site.is_traced and site.statement and frame.f_lineno in sites.lines_of(site.statement) for site in found)
+
+
 class _Watched:
     """A descriptor that reports its reader, in place of a property, a method or a field."""
 

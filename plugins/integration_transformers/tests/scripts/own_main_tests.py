@@ -53,6 +53,8 @@ def main():
                 print(epoch, score, file=file)
             reach(f"row-{epoch}")
         export(model, f"out/export{epoch}.pt")
+        if is_first():
+            accelerator.save_state(f"out/state{epoch}")
         log_epoch(epoch)
         optimizer.param_groups[0]["lr"] /= 2
         if os.environ.get("REPORTS"):
