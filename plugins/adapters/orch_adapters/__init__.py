@@ -19,7 +19,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
-from orch_adapters.iterator_positions import idle_iterators
+from orch_adapters.iterator_positions import count_of, idle_iterators
 from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
 from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle
@@ -74,6 +74,7 @@ __all__ = [
     "claim_folder",
     "continues_experiment",
     "count_as_script",
+    "count_of",
     "count_tokens",
     "curve_name",
     "decide",

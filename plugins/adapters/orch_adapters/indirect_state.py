@@ -15,11 +15,11 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from orch_adapters import object_changes
-from orch_adapters.iterator_positions import advanced, idle_iterators
+from orch_adapters.iterator_positions import advance_to, advanced, count_of, idle_iterators
 from orch_adapters.object_changes import UNSENDABLE, Changes
 from orch_adapters.object_scopes import ClassAttributes, ClosureVariables, LayerSettings, SamplerSettings
 from orch_adapters.script_state import NAMED, ScriptState
-from orch_adapters.script_variables import Path, ScriptObjects, Table, is_own_module, shown
+from orch_adapters.script_variables import Entry, Kind, Path, ScriptObjects, Table, is_own_module, shown
 from orch_runtime.api.training import is_installed_file
 
 INNER = ("base_dataloader", "dataset", "sampler", "batch_sampler")  # attributes that lead to further places
@@ -38,12 +38,14 @@ class IndirectState:
         self._state = ScriptState(self._objects)
         self._unset: set[Path] = set()  # the variables that were None when training began
         self._iterators: tuple[Table, Mapping[Path, object]] = Table(), {}
+        self._counters: dict[Path, Any] = {}
         self._lost: list[str] = []
 
     def begin(self, *, names_iterators: bool) -> None:
         """Find the places, and record them as they are when training begins.
 
-        Iterators cannot be restored, so any that advance are named. `names_iterators` adds those of `objects`.
+        Of iterators, only an `itertools.count` can be restored. Others are named if they advance.
+        `names_iterators` extends that to the iterators of `objects`.
         """
         direct = self._direct.table(complete=True)
         modules = {name: vars(sys.modules[name]) for name in sorted(filter(_is_of_project, [*sys.modules]))}
@@ -58,6 +60,7 @@ class IndirectState:
         self._state.begin()
         entries = self._objects.table().entries
         self._unset = {path for path, entry in entries.items() if entry.value is None}
+        self._counters = {path: one.value for path, one in (entries | direct.entries).items() if _is_counter(one)}
         watched = Table(entries | (direct.entries if names_iterators else {}))
         marks = idle_iterators(watched)
         self._iterators = Table({path: watched.entries[path] for path in marks}), marks
@@ -106,18 +109,20 @@ class IndirectState:
             if not isinstance(holder, SamplerSettings) or holder.is_observed:
                 by_scope[path[0]][path] = change
         handles = {path for path in self._unset if path not in entries or _is_unsendable(state["changes"], path)}
-        sent, lost = Changes(), [*map(self._shown, advanced(*self._iterators))]
+        sent, lost = Changes(), [self._shown(path) for path in advanced(*self._iterators) if path not in self._counters]
         for scope, changes in by_scope.items():
             if _can_send(changes) and not any(path[0] == scope for path in handles):
                 sent |= changes
             else:
                 lost += [self._shown(path[:2]) for path in changes if path not in handles]
         links = {path: one for path, one in state["links"].items() if path in sent}
-        return state | {"changes": sent, "links": links, "lost": [*dict.fromkeys(lost)]}
+        counts = {path: count_of(counter) for path, counter in self._counters.items()}
+        return state | {"changes": sent, "links": links, "counts": counts, "lost": [*dict.fromkeys(lost)]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._state.load_state_dict(state)
-        self._lost = [*state["lost"]]
+        behind = (path for path, number in state["counts"].items() if not advance_to(self._counters.get(path), number))
+        self._lost = [*state["lost"], *map(self._shown, behind)]
 
     def report_losses(self, warn: Callable[[str], None]) -> None:
         """Warn about what the most recent `load_state_dict` could not restore."""
@@ -132,6 +137,10 @@ class IndirectState:
 
     def _shown(self, path: Path) -> str:
         return f"{path[0]}.{shown(path)}" if path[0] in self._objects.scopes else shown(path)
+
+
+def _is_counter(entry: Entry) -> bool:
+    return entry.kind is Kind.OPAQUE and count_of(entry.value) is not None
 
 
 def _can_send(changes: Changes) -> bool:

@@ -6,6 +6,8 @@ An iterator cannot be rewound or copied. So code that reads one must run once in
 import gc
 import itertools
 import operator
+import re
+from collections import deque
 from collections.abc import Iterator, Mapping
 from types import GeneratorType
 from typing import Any
@@ -36,6 +38,20 @@ def advanced(table: Table, marks: Mapping[Path, object]) -> list[Path]:
     """Return the paths of `table` whose iterators have advanced since `idle_iterators` has returned `marks`."""
     now = idle_iterators(table)
     return [path for path, mark in marks.items() if now.get(path) != mark]
+
+
+def count_of(value: object) -> int | None:
+    """Return the next number of an `itertools.count` with the step 1, or None for any other value."""
+    found = re.fullmatch(r"count\((-?\d+)\)", repr(value)) if type(value) is itertools.count else None
+    return None if found is None else int(found[1])
+
+
+def advance_to(counter: Any, number: int) -> bool:
+    """Make `number` the next one of an `itertools.count`. Return False if `counter` is past it, or is no such count."""
+    if (present := count_of(counter)) is None or present > number:
+        return False
+    deque(itertools.islice(counter, number - present), maxlen=0)
+    return True
 
 
 def _is_unfinished(value: Any) -> bool:

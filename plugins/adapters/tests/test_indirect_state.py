@@ -14,7 +14,8 @@ from orch_adapters.script_variables import ScriptObjects
 
 SOURCE = """
 import itertools, torch
-totals, numbers, handle, is_open = {"loss": 0.0}, itertools.count(), None, False
+totals, handle, is_open = {"loss": 0.0}, None, False
+numbers, calls = iter([1, 2]), itertools.count(3)
 
 class Progress:
     steps = 0
@@ -81,6 +82,14 @@ def test_plain_changes_arrive(start):
     assert (tally.totals, tally.Progress.steps, variables["add"](0)) == ({"loss": 2.0}, 3, 3)
     assert variables["loader"].dataset.dataset.order == [2, 1, 0]
     assert variables["loader"].sampler.draws == 0
+
+
+def test_a_count_arrives_unless_the_new_worker_is_past_it(start):
+    tally, _, state = start()
+    next(tally.calls)
+    state, (tally, _, new) = state.state_dict(), start()
+    assert (pass_on(state, new), next(tally.calls)) == ([], 4)
+    assert pass_on(state, new) == ["tally.calls"]
 
 
 def test_the_settings_of_library_layers_arrive(start):

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from orch_adapters import Training, idle_iterators, is_output, listed
+from orch_adapters import Training, count_of, idle_iterators, is_output, listed
 from orch_integration_transformers.training_loop_detection import Loop, Reader, names_in, reaches_backward
 
 
@@ -35,7 +35,11 @@ class UnrestoredState:
         assert reader.loop is not None
         names, table = names_in(reader.loop), self._training.objects.table()
         opaque = {path: entry.value for path, entry in table.entries.items() if entry.kind == "opaque"}
-        self._iterators = [path for path in idle_iterators(table) if names & {*path[1:]} - {"self"}]
+        state = self._training.state
+        counters = {path for path, one in opaque.items() if count_of(one) is not None and state.is_original(path, one)}
+        self._iterators = [
+            path for path in idle_iterators(table) if path not in counters and names & {*path[1:]} - {"self"}
+        ]
         self._optimizers = [path for path, one in opaque.items() if isinstance(one, torch.optim.Optimizer)]
 
     @property
