@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from orch_runtime.api.training import AdapterSession, outputs_folder
+from orch_runtime.api.training import AdapterSession, outputs_folder, unobserved
 
 FILE = "main-progress"
 
@@ -101,6 +101,7 @@ class Journal:
             self._step, self._done = self.passed, []
         self.write()
 
+    @unobserved()  # or the script's turn to write would begin with this file, and exclude no other worker
     def store_variables(self, data: bytes | None, names: Sequence[str], common: Sequence[str]) -> None:
         """Write the main-only variables. They count from the next entry on."""
         self.variables = StoredVariables(self._session.steps_applied, 1 - self._named_file, None, names, common)

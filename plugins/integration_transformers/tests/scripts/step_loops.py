@@ -28,7 +28,7 @@ schedulers = [torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.8)]
 model, optimizer, loader, held_out = accelerator.prepare(
     model, optimizer, DataLoader(rows, 4, shuffle=True), DataLoader(rows[:8], 4)
 )
-seen, scores = [], []
+seen, scores, saves = [], [], []
 
 
 def compute(batch, step=None):
@@ -180,6 +180,8 @@ def every_worker_saves():
     batches = for_ever()
     for step in range(STEPS):
         compute(next(batches), step)
+        if accelerator.is_main_process:
+            saves.append(step)  # orch stores this in a file of its own
         os.mkdir("saving")
         time.sleep(0.05)  # a slow save
         os.rmdir("saving")
