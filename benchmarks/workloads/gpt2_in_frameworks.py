@@ -52,6 +52,7 @@ def accelerate(model: Any, rows: Any, log: Callable[[object], object] = bool) ->
 
 
 def main_only(model: Any, rows: Any) -> None:
+    sys.path.append(str(Path(__file__).parent))  # torchrun's --run-path does not
     from main_only_log import append_row
 
     accelerate(model, rows, append_row)
