@@ -46,7 +46,7 @@ class FailpointRaised(OrchError):
 @dataclass(frozen=True, slots=True)
 class Failpoint:
     point: str
-    step: int | None  # None: any
+    step: int | None  # None matches every step
     action: str
     number: int = 0  # exit code or milliseconds
 
@@ -55,7 +55,17 @@ _armed: dict[str, list[Failpoint]] | None = None
 
 
 def reach(point: str, step: int = -1) -> None:
-    """Run the action that is armed for `point` at `step`, if there is one."""
+    """Mark a place in the code at which a test can kill, stop or delay this process.
+
+    The call does nothing unless the environment variable ``ORCH_FAILPOINTS`` sets an action for this place.
+
+    Args:
+        point: The name of the place, such as ``"persist"``. The names are the keys of ``orch_core.failpoints.POINTS``.
+        step: The current step or another counter, with which a test selects the call that triggers the action.
+
+    Raises:
+        OrchError: If the action is ``raise``.
+    """
     if _armed is not None:
         _reach(_armed, point, step)
 
@@ -83,7 +93,7 @@ def disarm() -> None:
 def _reach(armed: dict[str, list[Failpoint]], point: str, step: int) -> None:
     for failpoint in armed.get(point, ()):
         if failpoint.step is None or failpoint.step == step:
-            armed[point].remove(failpoint)  # once
+            armed[point].remove(failpoint)  # each failpoint fires only once
             _act(failpoint)
             return
 

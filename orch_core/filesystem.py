@@ -14,7 +14,13 @@ FORBIDDEN = {errno.EACCES, errno.EPERM}
 def flush_folder(folder: Path) -> None:
     """Fsync a directory, so that the names of new or renamed files in it survive a power failure.
 
-    Does nothing if the file system or the permissions do not allow that. Raises OSError for other errors.
+    The call does nothing if the file system or the permissions do not allow syncing a directory.
+
+    Args:
+        folder: The directory to sync.
+
+    Raises:
+        OSError: If syncing fails for any other reason.
     """
     try:
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -32,16 +38,27 @@ def flush_folder(folder: Path) -> None:
 
 
 def free_bytes(folder: Path) -> int | None:
-    """Return the free space of the file system that contains `folder`, or None if it reports no size.
+    """Return the free space of the file system that contains `folder`.
 
-    Raises OSError if the file system cannot be queried.
+    Args:
+        folder: An existing directory.
+
+    Returns:
+        The number of bytes available to unprivileged users, or None if the file system reports no size.
+
+    Raises:
+        OSError: If the file system cannot be queried.
     """
     system = os.statvfs(folder)
     return system.f_bavail * system.f_frsize if system.f_blocks else None
 
 
 def is_full(error: OSError) -> bool:
-    """Return whether a write has failed because the disk is full or a quota is used up."""
+    """Return whether a write has failed because the disk is full or a quota is used up.
+
+    Args:
+        error: The exception that the write raised.
+    """
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 

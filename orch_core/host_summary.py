@@ -9,7 +9,7 @@ from typing import Any
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_order
 
 PROBLEMS = ("dead", "cut off", "behind", "joining", "leaving", "slow", "restarted")  # the most urgent first
-SLOW = 1.25  # times the median pass
+SLOW = 1.25  # a worker is slow if its passes take more than this multiple of the median
 BEHIND_STEPS, BEHIND_S = 2, 3.0  # workers report at different times, so only a lag of more than both counts
 RESTARTED = 3  # the incarnation from which a slot counts as often restarted
 RANGES_SHOWN = 4
@@ -25,34 +25,51 @@ class Outliers:
     host: str
     workers: tuple[WorkerId, ...]
     slots: str  # such as "w8-w15"
-    detail: str  # about the worst of them
+    detail: str  # a description of the worst affected worker
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """The totals of one host's workers."""
+    """A summary of the workers on one host: their number, progress and problems."""
 
     name: str
     workers: int
     members: int
     slots: str
-    step: int | None  # the lowest of its members
-    pass_ms: float  # the longest of its members; 0: unknown
-    problems: Mapping[str, int]  # the number of workers with each, the most urgent first
+    step: int | None  # the lowest step among the host's members
+    pass_ms: float  # the longest pass duration among the host's members; 0: unknown
+    problems: Mapping[str, int]  # the number of workers with each problem, the most urgent problem first
 
 
 @dataclass(frozen=True, slots=True)
 class HostSummary:
-    """A job's workers by host. Both sequences begin with what needs attention most."""
+    """A summary of a job's workers, grouped by host, for jobs that are too large to list every worker.
 
-    states: Mapping[str, int]  # the number of workers in each state
-    pass_ms: Mapping[str, float]  # "median", "p95" and "longest" of the members; empty if none is known
+    Attributes:
+        states: The number of workers in each state, such as ``"member"`` or ``"gone"``.
+        pass_ms: The ``"median"``, ``"p95"`` and ``"longest"`` duration of a forward and backward pass among the
+            workers, in milliseconds. The mapping is empty if no duration is known.
+        outliers: The groups of workers that share a host and a problem, with the most urgent problem first. Each group
+            has the attributes ``problem``, ``host``, ``workers``, ``slots`` and ``detail``.
+        hosts: One entry for each host, beginning with the hosts that have problems. Each entry has the attributes
+            ``name``, ``workers``, ``members``, ``slots``, ``step``, ``pass_ms`` and ``problems``.
+    """
+
+    states: Mapping[str, int]
+    pass_ms: Mapping[str, float]
     outliers: Sequence[Outliers]
     hosts: Sequence[Host]
 
 
 def summarize_hosts(status: Mapping[str, Any]) -> HostSummary:
-    """Summarize the workers in a job's status, which is the output of `orch status --json`."""
+    """Group a job's workers by host, and find the workers that have a problem, such as being dead or slow.
+
+    Args:
+        status: The parsed output of ``orch status --json``.
+
+    Returns:
+        The totals for the job and for each host, and the workers that have a problem.
+    """
     rows: Sequence[Row] = status.get("workers") or ()
     members = [row for row in rows if row["state"] == "member"]
     passes = sorted(row["pass_ms"] for row in members if row.get("pass_ms"))
@@ -92,7 +109,7 @@ def slot_ranges(names: Iterable[str]) -> str:
 
 
 def _problem(row: Row, silent: set[str], least_step: float, usual_ms: float) -> tuple[str, float, str] | None:
-    """Return a worker's most urgent problem, a number that is higher the worse it is, and a description; or None."""
+    """Return the name, severity and description of a worker's most urgent problem, or None if it has no problem."""
     slot, incarnation = slot_and_incarnation(row["id"])
     state, doing, step = row["state"], row.get("doing") or "", row.get("step")
     if state == "gone":

@@ -36,7 +36,8 @@ from orch_core.contracts.ids import WorkerId
 
 sampling = telemetry_sampling  # for exporters
 
-SCOPE = "orch"  # the instrumentation scope; the version is a resource attribute
+#: The name of the OpenTelemetry instrumentation scope of orch's metrics, spans and events.
+SCOPE = "orch"
 SPANS_LIMIT = 2048  # the maximum number of buffered spans
 # Histogram buckets, unless exponential ones are requested. OpenTelemetry's defaults suit milliseconds.
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0)
@@ -49,7 +50,7 @@ _events = _logs.get_logger(SCOPE)
 
 
 class ViewInstruments:
-    """The gauges that describe the current view, recorded for its members and by the leader."""
+    """The gauges for the number and the size of the current view, which is the list of workers that train together."""
 
     def __init__(self, meter: metrics.Meter) -> None:
         self.number = meter.create_gauge("orch.view.number", "{view}", "The number of the current view")
@@ -105,7 +106,8 @@ RAFT_QUORUM = _meter.create_gauge(
 RAFT_COMMIT_INDEX = _meter.create_gauge(
     "orch.raft.commit.index", "{entry}", "The newest log entry that this coordinator knows to be committed"
 )
-COORDINATOR_RESTART_S = 30.0  # a coordinator that is silent for less may be restarting, so it is not in PARTITIONS
+#: The seconds for which a silent coordinator may just be restarting, and so is not counted as a network partition.
+COORDINATOR_RESTART_S = 30.0
 PARTITIONS = _meter.create_gauge(
     "orch.partitions", "{partition}", "Current network partitions, as the leader sees them"
 )
@@ -162,6 +164,7 @@ ELECTION = "election"
 VIEW_CHANGE = "view"
 CHECKPOINT, COPY, WRITE = "checkpoint", "copy", "write"
 
+#: The types that the value of a span's or an event's attribute may have.
 Attribute = str | int | float | bool
 
 
@@ -174,24 +177,41 @@ class Trace:
 
 
 class Sender(NamedTuple):
-    """The worker on whose behalf an agent exports telemetry."""
+    """The worker that a span or metric describes. The agent of the worker's host exports telemetry on its behalf.
+
+    Attributes:
+        worker: The worker's id, such as ``w2.1``.
+        pid: The id of the worker's process, or of its first process if the worker has several.
+        other_pids: The ids of the worker's other processes, in the order of their local ranks.
+    """
 
     worker: WorkerId
     pid: int
-    other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
+    other_pids: tuple[int, ...] = ()
 
 
 class PastSpan(NamedTuple):
-    """A span that has ended. Times are Unix time in nanoseconds."""
+    """A tracing span that has ended and is ready for export.
+
+    Attributes:
+        name: The span's name, such as ``"step"``.
+        trace_id: The 128-bit id of the trace that the span belongs to.
+        span_id: The span's 64-bit id.
+        parent_id: The id of the parent span, or 0 for a root span.
+        start_ns: The span's start, as Unix time in nanoseconds.
+        end_ns: The span's end, as Unix time in nanoseconds.
+        attributes: The span's OpenTelemetry attributes.
+        sender: The worker that the span describes, or None if the span describes this process.
+    """
 
     name: str
     trace_id: int
     span_id: int
-    parent_id: int  # 0: it is a root
+    parent_id: int
     start_ns: int
     end_ns: int
     attributes: Mapping[str, Attribute]
-    sender: Sender | None = None  # None: this process
+    sender: Sender | None = None
 
 
 class _Outbox:
@@ -301,7 +321,11 @@ _SEVERITIES = {kind.value: _logs.SeverityNumber[kind.severity] for kind in Event
 
 
 def severity_of(kind: str) -> _logs.SeverityNumber:
-    """Return the severity of the events of this kind, which is INFO for a kind that `EventKind` lacks."""
+    """Return the OpenTelemetry severity of a kind of event.
+
+    Args:
+        kind: The kind of event, such as ``"died"``. An unknown kind has the severity INFO.
+    """
     return _SEVERITIES.get(kind, _logs.SeverityNumber.INFO)
 
 
@@ -348,20 +372,27 @@ class Speakers(Protocol):
     """
 
     def meter_for(self, sender: Sender) -> metrics.Meter:
-        """Return a meter whose instruments carry the worker's resource attributes.
+        """Return an OpenTelemetry meter whose instruments carry a worker's resource attributes.
 
         The exporter also records process metrics for that worker.
+
+        Args:
+            sender: The worker whose metrics the meter will record.
         """
 
     def forget(self, sender: Sender) -> None:
-        """Stop exporting the metrics of a worker that has exited, after one final export."""
+        """Stop exporting the metrics of a worker, after one final export.
+
+        Args:
+            sender: The worker, which has exited.
+        """
 
 
 def listen(speakers: Speakers) -> None:
     """Start buffering spans for :func:`drain`. An exporter calls this when it starts.
 
     Args:
-        speakers: The exporter's means of recording metrics on behalf of workers.
+        speakers: The exporter's object that provides an OpenTelemetry meter for each worker.
     """
     global _speakers
     _speakers = speakers
@@ -371,7 +402,7 @@ def listen(speakers: Speakers) -> None:
 
 
 def when_listening(act: Callable[[], None]) -> None:
-    """Call `act` as soon as an exporter has called :func:`listen`, which it may have done already."""
+    """Run a callback when an exporter calls :func:`listen`, or immediately if an exporter has already done so."""
     _when_listening.append(act)
     if _spans.is_open:
         act()
@@ -399,7 +430,7 @@ def drain() -> list[PastSpan]:
 
 
 def take_urgency() -> bool:
-    """Return whether a prompt export was requested since the last call, and clear the request."""
+    """Return whether :func:`hurry` has requested an early export since the last call, and clear the request."""
     global _is_urgent
     was_urgent, _is_urgent = _is_urgent, False
     return was_urgent

@@ -1,20 +1,21 @@
-"""The choice of the workers that send their full telemetry in a large job.
+"""The selection of the workers that send their full telemetry in a large job.
 
-A worker has about a hundred series and seven spans for each step, which no receiver can take from a thousand workers.
-All members make the same steps, so a sample shows them as well. The other workers send only what differs between
-workers, and less often. The choice depends only on the job's size, so the processes need not agree on it.
+A worker produces about a hundred metric series, and seven spans per step. A thousand such workers would overload a
+receiver. All workers run the same steps, so a sample of them is representative. The other workers send only the metrics
+that differ between workers, and send them less often. The sample depends only on the job's size, so each process
+computes it without communication.
 """
 
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, worker_order
 
-SAMPLED = 32  # the most workers of a large job that send everything
-BRIEF_INTERVAL_S = 10.0  # between two exports of the metrics of the other workers, and of hosts
+SAMPLED = 32  # the maximum number of workers of a large job that send their full telemetry
+BRIEF_INTERVAL_S = 10.0  # the export interval for the metrics of hosts, and of workers outside the sample
 
 _workers = 0
 
 
 def note_size(workers: int) -> None:
-    """Record a number of workers that the job has or wants. The largest counts, so a death never changes the sample."""
+    """Record the job's number of workers. The maximum so far is kept, so a worker's death never changes the sample."""
     global _workers
     _workers = max(_workers, workers)
 
@@ -30,5 +31,5 @@ def is_sampled(worker: WorkerId) -> bool:
 
 
 def is_in_sample(index: int, count: int) -> bool:
-    """Return whether number `index` of `count` is in the sample: every n-th from 0 on, where n is a power of two."""
+    """Return whether worker `index` of `count` sends full telemetry. A large job samples every 2**k-th worker."""
     return count <= LARGE_JOB or index % (1 << ((count - 1) // SAMPLED).bit_length()) == 0

@@ -18,7 +18,10 @@ VARIABLE = "ORCH_TIMEOUT_FACTOR"
 
 
 def factor_in(environment: Mapping[str, str]) -> float:
-    """Return the factor that an environment sets, or 1. Raises ConfigurationError if it is not a number from 1."""
+    """Return the value of ORCH_TIMEOUT_FACTOR in `environment`, or 1 if the variable is not set.
+
+    Raises ConfigurationError unless the value is a finite number of at least 1.
+    """
     text = environment.get(VARIABLE) or "1"
     try:
         factor = float(text)
@@ -33,5 +36,5 @@ FACTOR = factor_in(os.environ)
 
 
 def scaled(timeout_s: float) -> float:
-    """Return a timeout that only detects failures, multiplied by this process's factor."""
+    """Multiply a failure detection timeout by ORCH_TIMEOUT_FACTOR, which tests set on slow machines."""
     return FACTOR * timeout_s

@@ -1,8 +1,14 @@
-"""The cluster state: all replicated state of a job, as one small versioned value that only the leader writes.
+"""The cluster state: everything that a job's coordinators replicate, as one small value that only the leader writes.
 
-The consensus backend stores it as JSON, and the leader streams that to agents and, without the history, to workers.
-Field names are part of that format, so some use older terms: "place" for slot, "life" for incarnation, "cut" for
-resharding and "made" for global step.
+The consensus backend stores the cluster state as JSON. The leader streams it to the agents, and streams a copy without
+the history to the workers.
+
+A *slot* is a numbered position for a worker, such as ``w2``. An *incarnation* is one process in a slot, such as
+``w2.3``. A *view* is a numbered list of the workers that train together, which are its *members*. A view is *formed*
+once all its members hold the training state. docs/reference/glossary.md explains the other terms.
+
+Field names are part of the stored format, so some use older terms: "place" for slot, "life" for incarnation, "cut" for
+a change of the shard count, and "made" for global step.
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,7 +43,7 @@ from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
 from orch_core.contracts.rollback import Rollback
 
 VIEWS_KEPT = 64
-MEMBERS_KEPT = 2048  # in all of `ClusterState.views`; older views become a `PastView`
+MEMBERS_KEPT = 2048  # the limit for all `ClusterState.views` together; older views are stored as `PastView`
 EVENTS_KEPT = 256
 RECOVERIES_KEPT = 256
 HAS_LEFT = "has left"  # `Slot.why` for Ending.LEFT
@@ -68,9 +74,9 @@ class IncarnationState(StrEnum):
 class Ending(StrEnum):
     """The way in which an incarnation (one worker process) ended."""
 
-    LEFT = "left"  # on purpose
+    LEFT = "left"  # the worker left the job on purpose
     EVICTED = "evicted"  # removed from a view, or exited by itself to be replaced
-    DIED = "died"  # in any other way
+    DIED = "died"  # the worker ended in any other way
 
     @property
     def is_failure(self) -> bool:
@@ -79,11 +85,11 @@ class Ending(StrEnum):
 
 
 class MainDuties(IntEnum):
-    """The parts of a script in which the main worker does something that no other worker does."""
+    """The parts of a script in which the main worker (slot w0) has tasks of its own, such as saving or logging."""
 
     NONE = 0
     END = 1
-    TRAINING = 2  # and the end
+    TRAINING = 2  # both during training and at the end of the script
 
 
 class Cause(StrEnum):
@@ -96,7 +102,7 @@ class Cause(StrEnum):
     JOIN = "join"
     LEAVE = "leave"
     BROKEN = "broken"  # links broke but no member is at fault, so the members stay the same
-    RESTART = "restart"  # every holder of the state is dead
+    RESTART = "restart"  # every worker that held the training state has died
 
     @property
     def is_failure(self) -> bool:
@@ -105,7 +111,7 @@ class Cause(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """A worker slot of the job, such as ``w2``, with the state of its newest incarnation."""
+    """A numbered position for a worker, such as ``w2``, with the state of the newest process in that position."""
 
     id: SlotId
     worker: WorkerId
@@ -114,43 +120,71 @@ class Slot:
     pid: int | None = None
     address: str = ""  # host:port at which peers connect to the worker
     why: str = ""  # a human-readable reason why the incarnation ended
-    ended: Ending | None = None  # None if it is not gone, or if an earlier release recorded its end
+    ended: Ending | None = None  # None while the worker exists, or if an earlier release recorded its end
 
 
 @dataclass(frozen=True, slots=True)
 class ViewMember:
+    """One of the workers that train together in a :class:`View`.
+
+    Attributes:
+        worker: The worker's id, such as ``w2.1``.
+        address: The ``host:port`` at which other workers connect to this worker.
+    """
+
     worker: WorkerId
     address: str
 
 
 @dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class View:
-    """A numbered membership of the job. Members are ordered by seniority; the "lowest member" is the first."""
+    """A numbered list of the workers that train together, which are called the view's members.
+
+    The leading coordinator creates a new view whenever a worker joins, leaves or dies.
+
+    Attributes:
+        number: The view's number. The first view has number 1, and later views have higher numbers.
+        members: The workers in the view, beginning with the worker that has been a member longest.
+        cause: The kind of change that led to the view, such as ``"start"``, ``"death"`` or ``"join"``.
+        reason: A human-readable description of the change that led to the view.
+        at_step: The training step that the job had reached when the view was created, as far as the leader knew.
+        at_s: The time at which the view was created, in seconds since the job started, on the leader's clock.
+        fresh: Whether training starts from the script's initial state, because no member is known to hold a state.
+        origin: The members of view 1, which hold at least the initial training state.
+        joined: The number of new members. The new members are the last entries of `members`.
+        shards: If `fresh` is true, the number of shards (micro-batches) into which the first batch is divided.
+        leaving: The members that will exit once they have handed over state that no other member holds.
+        rereads: Whether the members must exit if none has the training state, so that new workers load a checkpoint.
+        awaits_main: Whether training pauses until the main worker, which is the worker in slot ``w0``, has joined.
+    """
 
     number: ViewNumber
     members: tuple[ViewMember, ...]
     cause: Cause
     reason: str
     at_step: GlobalStep
-    at_s: float  # seconds since the job started, on the leader's clock
-    fresh: bool = False  # no member is known to hold training state, so start from State(0)
-    origin: tuple[WorkerId, ...] = ()  # members of view 1, who hold State(0) unless they hold a newer state
-    joined: int = 0  # the number of new members, which are at the end of `members`
-    shards: int = 0  # the shard count of a fresh view's first batch
-    leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
-    rereads: bool = False  # if no member holds state, all exit and their replacements read a checkpoint
-    awaits_main: bool = False  # the members begin no training step until the main worker has joined
+    at_s: float
+    fresh: bool = False
+    origin: tuple[WorkerId, ...] = ()
+    joined: int = 0
+    shards: int = 0
+    leaving: tuple[WorkerId, ...] = ()
+    rereads: bool = False
+    awaits_main: bool = False
 
     @cached_property
     def workers(self) -> tuple[WorkerId, ...]:
+        """The ids of the members, in the order of `members`."""
         return tuple(member.worker for member in self.members)
 
     @cached_property
     def worker_set(self) -> frozenset[WorkerId]:
+        """The ids of the members as a set, for fast membership tests."""
         return frozenset(self.workers)
 
     @cached_property
     def slots(self) -> frozenset[SlotId]:
+        """The ids of the slots that the members occupy, such as ``w2`` for the worker ``w2.1``."""
         return frozenset(slot_and_incarnation(worker)[0] for worker in self.workers)
 
     @property
@@ -183,7 +217,7 @@ class PastView:
         return cls(replace(view, members=(), origin=() if same_origin else view.origin), tuple(parts), same_origin)
 
     def restore(self, following: View) -> View:
-        """Return the complete view."""
+        """Rebuild the complete view from the stored difference and the view that followed it."""
         members: list[ViewMember] = []
         for part in self.members:
             members += following.members[part[0] : part[1]] if isinstance(part, tuple) else (part,)
@@ -196,34 +230,33 @@ class Failure:
     """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
-    kind: (
-        str  # "script" | "guard" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device" | "checkpoint"
-    )
+    # "script", "guard", "configuration", "strategy", "exit", "poison", "drift", "device" or "checkpoint"
+    kind: str
     message: str  # one sentence
     traceback: str = ""
     step: GlobalStep | None = None
     shard: Shard | None = None
     samples: tuple[int, ...] = ()
-    exit_code: int = 1  # of `orch run`
-    at: float = 0.0  # time.time() when it was raised
+    exit_code: int = 1  # the exit code of `orch run`
+    at: float = 0.0  # Unix time, seconds: when the error was raised
     local_rank: int | None = None  # the process that has failed, in a worker that has several
-    remedy: tuple[str, ...] = ()  # options of `orch run` with which a resumed job gets past it
-    exception: str = ""  # the name of its type, if the script has raised one
+    remedy: tuple[str, ...] = ()  # options of `orch run` with which a resumed job avoids the error
+    exception: str = ""  # the name of the exception's type, if the script raised an exception
     script_exit_code: int | None = None  # the number that the script has given to `sys.exit`
-    states_equal: bool | None = None  # whether all members had the same state then; None: not compared
+    states_equal: bool | None = None  # whether all members had the same state at the failure; None: not compared
 
 
 @dataclass(frozen=True, slots=True)
 class SetupFailure:
-    """The error of a new worker that has not reached the training loop, while other workers were training."""
+    """An error that a new worker raised before reaching its training loop, while the other workers were training."""
 
     failure: Failure
-    count: int = 1  # of its slot, in a row; 0 once the slot has had a member again
+    count: int = 1  # consecutive failures in this slot; 0 once a worker of the slot has joined the view
 
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """The dimensions of the script's training loops, known once a worker has called ``batches``."""
+    """The number of epochs, the data set size and the batch size of the script's training loop."""
 
     epochs: int
     samples: int  # the length of the data set; 0 for a stream of unknown length
@@ -249,10 +282,10 @@ class Training:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """The result of training, which is the same on all members."""
+    """The result of a completed training, such as the step count and the weights' hash. All workers report the same."""
 
     steps: GlobalStep
-    digest: str  # of State(steps)
+    digest: str  # a hash of the final training state
     weights_sha256: str
     final: Mapping[str, float | None]  # the last step's logged means; None where not finite
     training: Training
@@ -266,7 +299,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The duration of each phase of a recovery, in milliseconds, as measured by the lowest member that saw it."""
+    """The duration of each phase of a recovery from a failure, as measured by the most senior worker that took part."""
 
     view: ViewNumber
     step: GlobalStep
@@ -276,31 +309,54 @@ class Recovery:
     reform_ms: float
     redo_ms: float
     total_ms: float
-    repeated_steps: int | None = None  # in a job with a `JobSpec.mode`, if it is known
+    repeated_steps: int | None = None  # steps computed twice, if known; only for a `JobSpec.mode` such as torchrun
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An entry in the job's history, written as one line of events.jsonl. Only people read its `text`."""
+    """An entry in a job's history, such as a worker's death. Each event is one line of ``events.jsonl``.
 
-    at: float  # Unix time, seconds
-    kind: str  # an `EventKind`'s value, or a kind of another release or of a third-party mode
+    Fields that do not apply to an event are None or empty.
+
+    Attributes:
+        at: The time of the event, as Unix time in seconds.
+        kind: The kind of event, such as ``"died"`` or ``"checkpoint"``. Plugins and later releases may add kinds.
+        text: A description for people. Programs should read the other fields instead of parsing this text.
+        worker: The id of the worker that the event is about.
+        view: The number of the view (the list of workers that train together) that the event is about.
+        step: The training step that the event is about.
+        took_s: If the event ends a condition such as a network partition, how many seconds the condition lasted.
+        stacks: The thread stacks of a hung worker. The coordinators keep only the most recently reported stacks.
+        ends: For a network partition, the isolated slot or coordinator, or two slots that cannot reach each other.
+        shard: The shard (micro-batch) that the guard plugin identified as the cause of a bad step.
+        samples: The indices of the samples that the guard plugin suspects of causing a bad step.
+        host: The host that the event is about, or the host on which `worker` ran.
+        cause: A fixed word for why the event happened, such as ``"SIGBUS"``. Each kind has its own causes.
+        workers: The workers' ids, if the event is about several workers, such as all workers of a host.
+        coordinator: The id of the coordinator that the event is about.
+        checkpoint: The name of the checkpoint that the event is about.
+        lost_steps: The number of training steps that have to be computed again.
+        number: The event's index among the events that the coordinators recorded since the job was started or resumed.
+    """
+
+    at: float
+    kind: str
     text: str
     worker: WorkerId | None = None
     view: ViewNumber | None = None
     step: GlobalStep | None = None
-    took_s: float | None = None  # the duration of whatever this event ends, such as a partition
-    stacks: str = ""  # thread stacks of a stuck worker; the cluster state keeps only the newest event's
-    ends: tuple[str, ...] = ()  # `Partition.ends`, for events about a network partition
-    shard: Shard | None = None  # this and `samples`: what the guard holds responsible
+    took_s: float | None = None
+    stacks: str = ""
+    ends: tuple[str, ...] = ()
+    shard: Shard | None = None
     samples: tuple[int, ...] = ()
-    host: str | None = None  # the host that the event is about, or on which its worker ran
-    cause: str | None = None  # why it happened, as a fixed word such as "SIGBUS"; each kind has its own causes
-    workers: tuple[WorkerId, ...] = ()  # if it is about several, such as a view's members or a host's workers
+    host: str | None = None
+    cause: str | None = None
+    workers: tuple[WorkerId, ...] = ()
     coordinator: str | None = None
-    checkpoint: str | None = None  # its name
-    lost_steps: int | None = None  # how many steps have to be computed again
-    number: int | None = None  # its position among the leader's events of this run: see `numbered_events`
+    checkpoint: str | None = None
+    lost_steps: int | None = None
+    number: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,13 +368,16 @@ class Partition:
     """
 
     ends: tuple[str, ...]
-    since: float  # Unix time, seconds: when it was noticed
-    workers: tuple[WorkerId, ...] = ()  # those that filled its slots then
+    since: float  # Unix time, seconds: when the leader noticed the partition
+    workers: tuple[WorkerId, ...] = ()  # the workers that were in the affected slots at that time
 
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """A record of a worker that a signal killed while it computed a shard. Three on the same shard fail the job."""
+    """A record of a worker that was killed by a signal while it computed a shard (micro-batch).
+
+    The job fails after three deaths on the same shard.
+    """
 
     worker: WorkerId
     step: GlobalStep
@@ -328,25 +387,25 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """A record of a member that others have long waited for, be it slow or hung, or of a worker whose device hangs."""
+    """A record of a slow or hung worker that has kept the other workers waiting, or of a worker whose GPU hangs."""
 
     worker: WorkerId
     step: Step
-    shard: Shard | None  # None if it hangs between the previous step and this one
+    shard: Shard | None  # None if the worker hangs between the previous step and `step`
     at: float  # Unix time, seconds: when the hang was detected
     for_s: float  # the duration of the hang at that time
-    replaced: bool = False  # its agent kills it after collecting its stacks
+    replaced: bool = False  # the agent must kill the worker after collecting its stacks
     frame: str = ""  # the innermost stack frame in user code, if known
     told: bool = False  # the event for this hang has been published
-    made: GlobalStep = GlobalStep(0)  # the global step at which it hangs
-    device: bool = False  # its device hangs, not its script
-    shards: tuple[Shard, ...] = ()  # its shards in that step: a device may hang in a pass that the script has left
+    made: GlobalStep = GlobalStep(0)  # the global step at which the worker hangs
+    device: bool = False  # the worker's device hangs, and not its script
+    shards: tuple[Shard, ...] = ()  # all of the worker's shards in the step, as a device may lag behind the script
     outcome: str = ""  # a value of `device_hangs.Outcome`; earlier releases stored a phrase, or nothing
 
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """The leader's permission for one agent to start one incarnation (`life`) in one slot (`place`).
+    """The leader's permission for an agent to start worker process number `life` in the slot `place`.
 
     No other agent may start a worker in that slot, and this agent may start no other incarnation there.
     """
@@ -358,7 +417,7 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A coordinator that the leader has placed next to an agent, which runs it for as long as it is listed."""
+    """A coordinator that the leader has assigned to a host. The host's agent runs it while this record exists."""
 
     id: CoordinatorId
     agent: AgentId
@@ -369,13 +428,13 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Recutting:
-    """The leader's record for ``--recut-after``. See the runtime's `protocol/leader/recutting.py`."""
+    """The leader's state for ``--recut-after``, which reduces the number of shards while workers are missing."""
 
-    workers: int  # as the job was started or last scaled; a drained worker counts as missing
-    shards: int  # the full shard count, for that many workers
+    workers: int  # the worker count at the start or the last `orch scale`; a drained worker counts as missing
+    shards: int  # the shard count while no worker is missing
     missing_since: float | None = None  # Unix time, seconds: since when fewer shards would be faster
-    too_few: int = 0  # counts up to this one are not requested, because a pass has run out of memory
-    holders: int = 1  # members that keep the state during a fallback
+    too_few: int = 0  # a pass ran out of memory with this shard count, so only higher counts are requested
+    holders: int = 1  # how many members must keep the training state while the others are replaced; see `Fallback`
 
 
 @dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
@@ -386,79 +445,79 @@ class ClusterState:
     started_at: float  # Unix time, seconds
     status: JobStatus = JobStatus.STARTING
     first_step_at: float | None = None  # Unix time, seconds: when step 0 was applied first
-    wanted: int = 1  # workers, without the servers
+    wanted: int = 1  # the requested number of workers, not counting parameter servers
     drained: tuple[SlotId, ...] = ()  # slots that stay empty although a higher one is filled, and removed servers
     draining: tuple[WorkerId, ...] = ()  # workers that were asked to leave and are not gone yet
     places: tuple[Slot, ...] = ()
-    views: tuple[View, ...] = ()  # the newest ones: see `history`
+    views: tuple[View, ...] = ()  # the newest views; `history` also has older views
     formed: ViewNumber | None = None
-    formed_members: tuple[WorkerId, ...] = ()  # kept although the view itself may have left `views`
+    formed_members: tuple[WorkerId, ...] = ()  # the members of view `formed`, which `views` may no longer contain
     partitions: tuple[Partition, ...] = ()  # ongoing network partitions
-    refused: tuple[CoordinatorId, ...] = ()  # coordinators that have lost their log, and do not count
+    refused: tuple[CoordinatorId, ...] = ()  # coordinators that may not vote, because they have lost their log
     dead: tuple[WorkerId, ...] = ()  # confirmed dead by an agent or an operator
     deaths: tuple[Death, ...] = ()
     stuck: tuple[Stuck, ...] = ()
-    stop: str = ""  # "" | "stopped" | "interrupted": members end at one step
+    stop: str = ""  # "stopped" or "interrupted" if the members must end training early, otherwise ""
     finished: Finished | None = None
-    ended: tuple[WorkerId, ...] = ()  # exited 0 after the end: no worker is admitted any more
-    end_at: int | None = None  # the step count at which to end: set by run.stop(), or to redo a lost end
+    ended: tuple[WorkerId, ...] = ()  # workers that exited with 0 after training; if any did, no worker may join
+    end_at: int | None = None  # the final step count, after run.stop() or if the end of training must be repeated
     failure: Failure | None = None
     resumed_at: GlobalStep = GlobalStep(0)  # the global step of the checkpoint from which the job resumed
     lost_steps: int = 0
-    reached: Step = Step(0)  # the open step, as far as it was known at `reached_at` or the last view change
+    reached: Step = Step(0)  # the step in progress, as known at `reached_at` or at the last view change
     reached_evaluations: int = 0  # how many of the steps before `reached` were evaluations
     reached_at: float = 0.0  # Unix time, seconds
     restarts: int = 0
     leader_changes: int = 0
-    term: Term = Term(0)  # of the last writer
+    term: Term = Term(0)  # the election term of the leader that wrote this state
     recoveries: tuple[Recovery, ...] = ()
     events: tuple[Event, ...] = ()
-    events_total: int = 0  # all events so far, so that the agent writes each to events.jsonl once
+    events_total: int = 0  # the number of events so far, which lets an agent write each event to events.jsonl once
     views_total: int = 0
     checkpoints: tuple[str, ...] = ()  # names of complete checkpoints, newest last
     save: int = 0  # the number of the newest checkpoint request
     saved: int = 0  # the newest request that was completed
     unsaved: int = 0  # the newest request that a member failed to write
     save_at: float = 0.0  # Unix time, seconds: when the newest request was made
-    save_in: ViewNumber = ViewNumber(0)  # the view in which it was made
+    save_in: ViewNumber = ViewNumber(0)  # the view in which the newest checkpoint request was made
     assignments: tuple[Assignment, ...] = ()  # none in a job with one agent
     cut: Resharding | None = None  # the newest resharding request
-    # views between these numbers may be lost: see `log_recovery`
+    # After a loss of the coordinator's log, the views between these numbers may be unknown. See `log_recovery`.
     forgotten: tuple[ViewNumber, ViewNumber] | None = None
-    lineage: tuple[tuple[str, int], ...] = ()  # a single coordinator's starts, each with its last revision
+    lineage: tuple[tuple[str, int], ...] = ()  # with a single coordinator: the id and last revision of each start
     revision: int = 0  # grows by one with each commit
     version: Literal[1] = 1
-    coordinators: tuple[Replica, ...] = ()  # none unless they move: see `coordinator_placement`
-    coordinators_total: int = 0  # all that were ever listed, because their ids are not reused
+    coordinators: tuple[Replica, ...] = ()  # empty unless coordinators can change hosts; see `coordinator_placement`
+    coordinators_total: int = 0  # the number of coordinators ever created, because their ids are not reused
     manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_placement`
-    dashboard: DashboardPlacement | None = None  # None unless it can move: see `dashboard_placement`
-    out_of_service: tuple[OutOfService, ...] = ()  # as the agents report them
-    rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
+    dashboard: DashboardPlacement | None = None  # None unless the dashboard can change hosts
+    out_of_service: tuple[OutOfService, ...] = ()  # the devices that the agents have reported as unusable
+    rejected: tuple[Rejection, ...] = ()  # new workers that are incompatible with the job; their agents stop them
     device_hangs: tuple[Stuck, ...] = ()  # the newest workers that were killed because their device hung
     mode_state: str = ""  # the replicated state of the plugin that `JobSpec.mode` names, as JSON
     past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
     recutting: Recutting | None = None  # None without `--recut-after`
-    rollbacks: tuple[Rollback, ...] = ()  # the newest ones, oldest first
+    rollbacks: tuple[Rollback, ...] = ()  # the most recent rollbacks, oldest first
     update: CodeUpdate | None = None  # the newest `orch update`
-    findings_from: int = 0  # the guard's findings about earlier steps have become events
-    host_failures: tuple[HostFailure, ...] = ()  # the newest ones
+    findings_from: int = 0  # the guard's findings about steps before this step are already recorded as events
+    host_failures: tuple[HostFailure, ...] = ()  # the most recent failures that a host may have caused
     bad_hosts: tuple[BadHost, ...] = ()
     full_disks: tuple[str, ...] = ()  # the hosts whose agents report a full disk
     has_slow_exchange: bool = False  # the event `slow-exchange` has been added
-    hardware: tuple[str, ...] = ()  # each `WorkerStatus.hardware` of a member so far, if there are several
-    silent_hosts: tuple[SilentHost, ...] = ()  # the newest ones
+    hardware: tuple[str, ...] = ()  # all values of `WorkerStatus.hardware` among the members so far, if they differ
+    silent_hosts: tuple[SilentHost, ...] = ()  # the hosts that have most recently stopped reporting
     slow_reports: tuple[tuple[WorkerId, float], ...] = ()  # members reported as slow, with the seconds last reported
-    decisions: tuple[tuple[str, str], ...] = ()  # names and JSON values that the scripts' set-ups have settled
+    decisions: tuple[tuple[str, str], ...] = ()  # (name, JSON value) of settings that must be equal on all workers
     main_duties: MainDuties = MainDuties.NONE
     main_awaited_at: float | None = None  # Unix time, seconds: since when the members wait for a main worker
-    setup_failures: tuple[SetupFailure, ...] = ()  # the newest one of each slot
-    deferred_failure: Failure | None = None  # the job stops in order to save its state, and then fails with this
+    setup_failures: tuple[SetupFailure, ...] = ()  # the most recent failure of each slot
+    deferred_failure: Failure | None = None  # the error with which the job fails once it has saved its state
     warnings: tuple[str, ...] = ()  # see `Summary.warnings`
     observers: str = field(default="", repr=False)  # `JobFile.observers`, for the agents of other hosts
 
     @property
     def reached_step(self) -> GlobalStep:
-        """The global step that corresponds to `reached`."""
+        """The number of training steps before the protocol step `reached`, which also counts evaluations."""
         return GlobalStep(self.reached - self.reached_evaluations)
 
     @property
@@ -478,12 +537,15 @@ class ClusterState:
 
     @property
     def is_rolling_back(self) -> bool:
-        """Whether no view has been formed since the last rollback."""
+        """Whether the workers are still restarting from a checkpoint after the last rollback."""
         return bool(self.rollbacks) and (self.formed or 0) <= self.rollbacks[-1].view
 
     @property
     def feeders(self) -> tuple[ViewMember, ...]:
-        """The members from which a joiner may catch up. Those that a rollback has removed may still be running."""
+        """The members from which a new worker may copy the training state.
+
+        Workers that a rollback has removed are excluded, although their processes may still be running.
+        """
         members = () if self.view is None else self.view.members
         return tuple(m for m in members if m.worker not in self.dead_set) if self.is_rolling_back else members
 
@@ -494,7 +556,7 @@ class ClusterState:
 
     @property
     def hold(self) -> Hold | None:
-        """The point at which the members must wait for an update, or None if no update is under way."""
+        """The point at which the workers must pause for `orch update`, or None if no update is in progress."""
         if self.update is None or not self.update.stage.is_open:
             return None
         step = self.update.step
@@ -520,20 +582,20 @@ class ClusterState:
 
     @cached_property
     def removals_for_links(self) -> tuple[tuple[View, frozenset[SlotId]], ...]:
-        """The views of `history` caused by silent or unreachable members, each with the slots that it lost."""
+        """The recent views that removed silent or unreachable workers, each paired with the removed workers' slots."""
         causes = (Cause.SILENCE, Cause.UNREACHABLE)
         return tuple((new, old.slots - new.slots) for old, new in pairwise(self.history) if new.cause in causes)
 
     def views_from(self, number: int) -> tuple[View, ...]:
-        """Return the views of `history` from `number` on, restoring no past view unless one is among them."""
+        """Return the recent views whose number is at least `number`. Compacted views are rebuilt only if needed."""
         views = self.history if self.past_views and self.past_views[-1].view.number >= number else self.views
         return tuple(view for view in views if view.number >= number)
 
     def with_view(self, view: View) -> "ClusterState":
         """Return a copy of the cluster state with a new current view.
 
-        Every commit carries the whole state, so only the newest views of a large job list all their members. The same
-        holds for their events.
+        Every commit contains the whole cluster state. To keep commits small in a large job, older views are compacted
+        into `PastView` records, and the events about those views lose their lists of members.
         """
         views, past, events = [*self.views, view][-VIEWS_KEPT:], list(self.past_views), self.events
         while len(views) > 2 and sum(len(one.members) for one in views) > MEMBERS_KEPT:
@@ -547,7 +609,7 @@ class ClusterState:
         kept = tuple(past[max(0, len(past) + len(views) - VIEWS_KEPT) :])
         return replace(self, views=tuple(views), past_views=kept, views_total=self.views_total + 1, events=events)
 
-    def told(
+    def with_event(
         self,
         at: float,
         kind: str,
@@ -565,8 +627,10 @@ class ClusterState:
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends, **fields))[-EVENTS_KEPT:]
         return replace(self, events=events, events_total=self.events_total + 1)
 
+    told = with_event  # the former name, which released plugins call
+
     def with_events(self, events: Sequence[Event]) -> "ClusterState":
-        """Return the cluster state with `events`, which have no stacks, appended. This is faster than `told` each."""
+        """Return a copy of the cluster state with several events appended. The events must not contain stacks."""
         if not events:
             return self
         return replace(
@@ -574,12 +638,12 @@ class ClusterState:
         )
 
     def waiting(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
-        """Return the cluster state with an event of the kind "waiting", unless it has one for this cause and worker."""
+        """Return the cluster state with a "waiting" event appended, unless one exists for this cause and worker."""
         is_known = any((one.kind, one.cause, one.worker) == (EventKind.WAITING, cause, worker) for one in self.events)
         return self if is_known else self.told(at, EventKind.WAITING, text, worker, cause=cause)
 
     def numbered_events(self, first: int = 0) -> list[Event]:
-        """Return the events from number `first` on, as far as they are still kept, each with its number."""
+        """Return the stored events whose sequence number is at least `first`, with `Event.number` filled in."""
         numbered = enumerate(self.events, self.events_total - len(self.events))
         return [replace(event, number=number) for number, event in numbered if number >= first]
 
@@ -594,7 +658,7 @@ class ClusterState:
 
     @cached_property
     def slot_of(self) -> Mapping[WorkerId, Slot]:
-        """A map from the newest incarnation of each slot to that slot."""
+        """A map from the id of each slot's newest worker to that slot."""
         return {slot.worker: slot for slot in self.places}
 
     @cached_property
@@ -624,7 +688,7 @@ class ClusterState:
 
     @property
     def hosts_in_use(self) -> set[str]:
-        """The names of the agents that have a coordinator or a worker that is not gone, except the submitting one."""
+        """The names of the hosts that run a worker or a coordinator. The submitting host's coordinator is ignored."""
         hosts = {slot.host for slot in self.places if slot.host and slot.state is not IncarnationState.GONE}
         return hosts | {replica.host for replica in self.coordinators if replica.agent != SUBMITTER}
 
@@ -635,16 +699,16 @@ class ClusterState:
 
     @property
     def begins_anew(self) -> bool:
-        """Whether the current view is a restart (a fresh view other than the first) that is not formed yet."""
+        """Whether training is starting over because no worker holds the state, and the new view is not formed yet."""
         view = self.view
         return view is not None and view.fresh and view.number > 1 and self.formed != view.number
 
     @property
     def loses_steps(self) -> bool:
-        """Whether steps may have been lost since the last formed view.
+        """Whether training steps may have been lost since the last view in which all members held the state.
 
-        That is the case if a later view is a restart or has none of the formed view's members. The number of lost steps
-        is known only when one of the later views is formed.
+        Steps may be lost if a later view starts training over, or has none of that view's members. The number of lost
+        steps is known only when one of the later views is formed.
         """
         since, formed = self.views_from((self.formed or 0) + 1), {*self.formed_members}
         return any(
@@ -669,7 +733,7 @@ class ClusterState:
 
     @property
     def worker_slots(self) -> tuple[SlotId, ...]:
-        """The ids of the worker slots that should be filled: the lowest `wanted` ones that are not drained."""
+        """The ids of the slots that should have a worker: the first `wanted` slots, skipping drained slots."""
         return _wanted_slots(self.wanted, 0, self.drained)
 
     @cached_property

@@ -8,12 +8,12 @@ from orch_core.contracts.job import CodeVersion
 
 
 class UpdateStage(StrEnum):
-    """The stage of an update: saving -> trying -> done. Both of the first two may end in failed."""
+    """The stage of an `orch update`: saving, then trying, then done. An update can fail while saving or trying."""
 
     SAVING = "saving"  # the old code writes a checkpoint
     TRYING = "trying"  # the new code has yet to complete a step
     DONE = "done"
-    FAILED = "failed"  # the job has the old code
+    FAILED = "failed"  # the job continues with the old code
 
     @property
     def is_open(self) -> bool:
@@ -23,10 +23,10 @@ class UpdateStage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """The leader's request that the members wait between two steps. Its fields also identify the request."""
+    """The leader's request that all workers pause between two steps during `orch update`."""
 
-    order: int = 0  # wait at the checkpoint for this request
-    generation: int = 0  # or else, in this generation of workers, wait after the global step `step`
+    order: int = 0  # if not 0, pause at the checkpoint that has this request number
+    generation: int = 0  # if `order` is 0, the workers of this generation pause after the global step `step`
     step: GlobalStep = GlobalStep(0)
 
     @property
@@ -53,22 +53,22 @@ class UpdateReport:
 class CodeUpdate:
     """A job's change from one version of its code and arguments to another."""
 
-    id: str  # chosen by the command, which may arrive twice
+    id: str  # chosen by `orch update`, so that the leader recognizes a repeated request
     code: CodeVersion
     args: tuple[str, ...]
     old_code: CodeVersion
     old_args: tuple[str, ...]
-    timeout_s: float  # for the checkpoint, and again for the first step
+    timeout_s: float  # the time limit for writing the checkpoint, and separately for the new code's first step
     stage: UpdateStage = UpdateStage.SAVING
     paused_at: float | None = None  # Unix time, seconds: since when this stage's time limit runs
-    checkpoint: str = ""  # the one from which the new code starts
+    checkpoint: str = ""  # the name of the checkpoint from which the new code starts
     step: GlobalStep | None = None  # the global step of that checkpoint
-    generation: int = 0  # of the workers that try the new code
-    workers: int = 0  # the members that the old code had in the end
+    generation: int = 0  # the `ClusterState.generation` of the workers that run the new code
+    workers: int = 0  # the number of members just before the old code was stopped
     error: str = ""  # why the update has failed
     traceback: str = ""
 
     @property
     def report(self) -> UpdateReport:
-        """The fields that users see."""
+        """The update as an `UpdateReport`, which has only the fields that are shown to users."""
         return UpdateReport(**{field.name: getattr(self, field.name) for field in fields(UpdateReport)})

@@ -18,7 +18,7 @@ from orch_core.contracts.errors import MalformedMessage
 
 V = TypeVar("V")
 MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a cluster state is about 10 KB, and 400 KB with 1,024 workers
-_COMPRESSED = b"\x78\x01"  # how the output of `compress` begins, and no JSON does
+_COMPRESSED = b"\x78\x01"  # the first bytes of the output of `compress`; JSON never begins with these bytes
 
 
 def encode(value: Any) -> bytes:

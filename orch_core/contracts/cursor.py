@@ -9,7 +9,7 @@ from orch_core.contracts.ids import GlobalStep, Step
 
 
 class ExchangeKind(IntEnum):
-    """The purpose of a protocol step. Only `STEP` is a training step that the script counts.
+    """The purpose of a protocol step, which is any exchange among all workers. Only `STEP` is a training step.
 
     The negative values are stored and sent in :attr:`Cursor.trip`, so they must not change.
     """
@@ -18,7 +18,7 @@ class ExchangeKind(IntEnum):
     EVALUATION = -1  # run.evaluate()
     UPDATE = -2  # the owners of parameters send the values that their optimizer has computed
     GATHERING = -3  # every member sends a string to all others, for run.sum() or run.gather()
-    SURVEY = -4  # the members read ahead in the lanes of a stream and share what they find
+    SURVEY = -4  # the members read ahead in the partitions of a streamed data set and share the results
     ALIGNMENT = -5  # members on different hardware copy the state of one of them
 
 
@@ -27,16 +27,16 @@ _KINDS: dict[int, ExchangeKind] = {kind.value: kind for kind in ExchangeKind}
 
 @dataclass(frozen=True, slots=True)
 class Cursor:
-    """The position of a protocol step in the script's loops, equal on all members.
+    """A position in the script's training loops, such as the epoch and the batch. All workers have the same cursor.
 
-    The position does not follow from the step number, because the script controls its loops. Within an epoch it is
-    `offset`, a number of samples, because a job may resume there with another batch size. `batch` is for display.
+    The position cannot be computed from the step number, because the script controls its own loops. The position within
+    an epoch is counted in samples (`offset`), because a job may resume with another batch size.
     """
 
     shards: int  # the number of shards into which the batch is divided
     epoch: int = 0
     batch: int = 0  # the batch's index in the epoch, if all batches were as large as this one
-    trip: int = 0  # earlier steps on this batch; if negative, the value of an ExchangeKind
+    trip: int = 0  # the number of earlier steps on this batch; if negative, the value of an ExchangeKind
     samples: int = 0  # samples read by all earlier steps
     reads: int = 0  # a checksum of what the epoch reads: which samples, in which order
     evaluations: int = 0  # earlier protocol steps that were not training steps, of any ExchangeKind
@@ -44,11 +44,11 @@ class Cursor:
     size: int = 0  # samples in the batch; 0 if unknown, see the runtime's `worker/resume/partial_epoch.py`
 
     def global_step(self, step: Step) -> GlobalStep:
-        """Convert the number of the protocol step at this cursor to the number of training steps before it."""
+        """Convert a protocol step number, which also counts exchanges such as evaluations, to a training step count."""
         return GlobalStep(step - self.evaluations)
 
     def step(self, global_step: int) -> Step:
-        """Convert a global step at this cursor to its protocol step; the inverse of :meth:`global_step`."""
+        """Convert a training step count to a protocol step number. This is the inverse of :meth:`global_step`."""
         return Step(global_step + self.evaluations)
 
     @property
@@ -69,7 +69,7 @@ class Cursor:
 
     @property
     def is_epoch_start(self) -> bool:
-        """Whether the cursor is at the first step of an epoch, so that a worker that starts here misses none of it."""
+        """Whether the cursor points to the first step of an epoch."""
         return not (self.batch or self.offset or self.trip)
 
     def entrance(self, epoch: int) -> "Cursor":
@@ -84,9 +84,7 @@ class Cursor:
         return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
 
     def after_iteration(self) -> "Cursor":
-        """Return the cursor after this step is applied: the same batch, with one more iteration and its samples
-        counted.
-        """
+        """Return the cursor after one more training step on the same batch, with the batch's samples counted."""
         trip, samples = self.trip + 1, self.samples + self.size
         return Cursor(
             self.shards, self.epoch, self.batch, trip, samples, self.reads, self.evaluations, self.offset, self.size
@@ -94,7 +92,10 @@ class Cursor:
 
     @classmethod
     def of(cls, row: Iterable[int]) -> "Cursor":
-        """Build a cursor from its :attr:`row`. Rows of older checkpoints are shorter. Raises TypeError, ValueError."""
+        """Build a cursor from a stored list of integers (:attr:`row`), which is shorter in older checkpoints.
+
+        Raises TypeError or ValueError if the list is malformed.
+        """
         return cls(*(int(number) for number in row))
 
     def __str__(self) -> str:
@@ -125,14 +126,14 @@ class Resharding:
 
 @dataclass(frozen=True, slots=True)
 class Fallback:
-    """A worker's report that its script cannot finish the open step, which needs another shard count.
+    """A worker's report that the current step must be redone with another shard count, as after running out of memory.
 
     See the runtime's `protocol/leader/recutting.py`.
     """
 
     shards: int  # the count with which other workers should compute the step
     too_few: int = 0  # the count with which this worker has run out of memory; 0 if it has not
-    is_adopted: bool = False  # a view's plan has that count, and so has this worker's state
+    is_adopted: bool = False  # the view has switched to `shards`, and this worker has updated its state to match
 
 
 NO_RESHARDING = Resharding()
@@ -155,9 +156,10 @@ def parse_reshardings(text: str) -> Reshardings:
 
 
 def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: int) -> Resharding | None:
-    """Return the successor of resharding `number` that `cuts` plan after protocol step `step` at `cursor`, if any.
+    """Return the change of the shard count that the schedule `cuts` requires after `step`, or None if there is none.
 
-    The first resharding of a resumed run includes those that were planned before its checkpoint.
+    `number` is the number of the resharding request in effect. If it is 0, as in a run that has just resumed, changes
+    that were scheduled for earlier steps apply too.
     """
     following = cursor.global_step(step) + (cursor.kind is ExchangeKind.STEP)
     shards = next((count for at, count in reversed(cuts) if at == following or (at < following and not number)), None)
@@ -165,7 +167,7 @@ def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: in
 
 
 def with_resharding(cuts: Reshardings, step: int, shards: int) -> Reshardings:
-    """Return a history of shard counts that has `shards` from `step` on, in place of any count planned for `step`."""
+    """Return a copy of the schedule `cuts` in which every batch from `step` on has `shards` shards."""
     earlier = tuple(cut for cut in cuts if cut[0] < step)
     return earlier if earlier and earlier[-1][1] == shards else (*earlier, (step, shards))
 

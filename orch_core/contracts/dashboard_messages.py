@@ -1,4 +1,4 @@
-"""The messages with which the agents and the leader of an `orch run --on --dashboard` job move its dashboard.
+"""The messages with which agents and the leader decide which host of a multi-host job runs the dashboard.
 
 The alert settings can contain secrets, such as a webhook's URL. They are replicated with the cluster state, but are
 never printed, and are not sent to workers.
@@ -17,13 +17,13 @@ class DashboardStatus:
 
     receiver: str = ""  # `Dashboard.receiver_for_hosts()` of the dashboard that runs on the agent's host, if any
     declined: str = ""  # why the agent cannot run a dashboard
-    alert_settings: str | None = field(default=None, repr=False)  # of the submitting host, until they are committed
+    alert_settings: str | None = field(default=None, repr=False)  # sent by the submitting host until committed
 
 
 @dataclass(frozen=True, slots=True)
 class DashboardPlacement:
     """The part of the cluster state that names the agent which runs the dashboard."""
 
-    agent: AgentId | None  # None: no agent can
+    agent: AgentId | None  # None if no agent can run the dashboard
     receiver: str = ""  # "" until the dashboard has started
     alert_settings: str = field(default="", repr=False)

@@ -10,7 +10,7 @@ VARIABLE = "ORCH_DEVICE_BRIEF"  # a worker's `DeviceBrief`, as JSON
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """An accelerator of a host, as the job's first worker there found it."""
+    """A GPU or other accelerator, as detected by the first worker that the job started on the device's host."""
 
     name: str  # its entry in CUDA_VISIBLE_DEVICES, or its index
     uuid: str = ""  # empty if the backend does not report one
@@ -34,8 +34,8 @@ class DeviceState(StrEnum):
 
     CHECKING = "checking"  # the worker is in a call that never returns if the device hangs
     FINE = "fine"
-    FAILED = "failed"  # in use; it may work again in a new process
-    UNFIT = "unfit"  # a new process cannot use it
+    FAILED = "failed"  # the device failed during use, and may work again in a new process
+    UNFIT = "unfit"  # even a new process cannot use the device
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class DeviceReport:
 
     state: DeviceState = DeviceState.FINE
     why: str = ""
-    devices: tuple[Device, ...] = ()  # all of the host's
+    devices: tuple[Device, ...] = ()  # all devices of the worker's host
     trains_on_cpu: bool = False  # see `DeviceBrief`
 
 
@@ -54,29 +54,29 @@ class OutOfService:
 
     agent: AgentId
     host: str
-    device: str  # `Device.name`; empty on a host without accelerators, which loses the room for one worker
-    worker: WorkerId  # the last one that used it
+    device: str  # `Device.name`; empty on a host without accelerators, which then runs one worker fewer
+    worker: WorkerId  # the last worker that used the device
     why: str
     machine: str = ""  # see `AgentStatus`
     cause: str = "device"  # see `HostFailure`
 
     @property
     def text(self) -> str:
-        """The sentence that reports this to the user."""
+        """The message that informs the user that the device is out of service."""
         what = f"device {self.device} of {self.host}" if self.device else f"a place for a worker on {self.host}"
         return f"{what} is out of service: {self.why}"
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """The leader's decision that a joiner does not fit the job."""
+    """The leader's refusal to admit a new worker whose versions, device or precision differ from the job's."""
 
     worker: WorkerId
     why: str
 
 
 def too_few_devices(processes: int, devices: int) -> str:
-    """Return the message for a host that has accelerators, but not one for each process of a worker."""
+    """Return the error message for a host that has fewer GPUs than ``--procs-per-worker`` requires."""
     return (
         f"--procs-per-worker {processes} needs {processes} GPUs on each host, but there "
         f"{'is only 1' if devices == 1 else f'are only {devices}'}: use fewer processes, or `orch torchrun` to shard a "

@@ -17,11 +17,14 @@ class Severity(StrEnum):
 
 
 class Visibility(Flag):
-    """The exceptions to the rule that a running job prints an event, and that `orch status` lists only incidents."""
+    """Flags that control where an event is displayed.
+
+    By default, a running job prints the event, and `orch status` lists the event only as part of an incident.
+    """
 
     USUAL = 0
     NOTICE = auto()  # `orch status` lists the event even if it belongs to no incident
-    QUIET = auto()  # a running job does not print it: it is routine, or the summary or a view's reason repeats it
+    QUIET = auto()  # a running job does not print the event, because it is routine or is reported elsewhere
 
 
 class EventKind(StrEnum):

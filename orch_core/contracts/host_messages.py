@@ -1,4 +1,4 @@
-"""The cluster state's records of hosts on which workers fail. The runtime's `bad_hosts.py` has the rule."""
+"""The records of hosts on which workers fail. The runtime's `bad_hosts.py` decides when to stop using a host."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -21,14 +21,18 @@ class HostFailure:
 
 @dataclass(frozen=True, slots=True)
 class BadHost:
-    """A host that is set aside, or that is back in service: `cleared` of blame, `needed`, or `restored`."""
+    """A host that gets no more workers because workers failed on it, or such a host that is in use again.
+
+    A host is used again if it was not at fault ("cleared"), if the job lacks other hosts ("needed"), or after `orch
+    restore` ("restored").
+    """
 
     machine: str
     standing: Literal["set_aside", "cleared", "needed", "restored"]
-    since: float  # this and the other times: Unix time, seconds
+    since: float  # Unix time in seconds, like the times below
     evidence: tuple[HostFailure, ...] = ()
-    replaced_at: float | None = None  # when other hosts had taken its workers
-    missed_since: float | None = None  # since when workers have had no host, with none on its way
+    replaced_at: float | None = None  # when other hosts had taken over this host's workers
+    missed_since: float | None = None  # since when workers have lacked a host while no new host was expected
 
 
 @dataclass(frozen=True, slots=True)

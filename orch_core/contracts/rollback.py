@@ -1,42 +1,40 @@
-"""The records of rollbacks, in which all workers restart at once from a checkpoint, and of differing states."""
+"""The records of diverged training states, and of rollbacks, in which all workers restart from a checkpoint."""
 
 from dataclasses import dataclass
 
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 
-VARIABLE = "ORCH_GENERATION"  # the generation of the cluster state from which the agent has started a worker
+VARIABLE = "ORCH_GENERATION"  # the value of `ClusterState.generation` when the agent started the worker
 
 
 @dataclass(frozen=True, slots=True)
 class StateDifference:
-    """The finding that the members' states differ after `step` global steps."""
+    """A report that the workers' training states, which should be identical, differ after `step` training steps."""
 
     step: GlobalStep
     entry: str  # the first tensor or object that differs; "" if only the whole states were compared
     groups: tuple[tuple[WorkerId, ...], ...]  # members that agree with each other, the largest group first
-    message: str  # for the failure, if the job cannot roll back
+    message: str  # the error message with which the job fails if it cannot roll back
     is_narrow: bool = False  # only one tensor differs, or one parameter and its optimizer state
-    pieces: tuple[
-        int, ...
-    ] = ()  # digests of consecutive pieces of `entry` on the reporting worker, if it is a parameter
+    pieces: tuple[int, ...] = ()  # if `entry` is a parameter: hashes of its consecutive chunks on the reporting worker
 
 
 @dataclass(frozen=True, slots=True)
 class Comparisons:
-    """A worker's report on the comparisons of its state with those of the other members."""
+    """A worker's results from checking that its training state equals the state of the other workers."""
 
     began_at: GlobalStep = GlobalStep(0)  # the global step of the first state that this process had
-    agreed_at: GlobalStep | None = None  # of the newest state that was equal on all members, or read from a checkpoint
+    agreed_at: GlobalStep | None = None  # the last step at which all states were equal, or a checkpoint was loaded
     difference: StateDifference | None = None  # once set, the worker waits to be replaced
-    saved: tuple[str, ...] = ()  # its newest complete checkpoints; the leader may miss one that another follows at once
+    saved: tuple[str, ...] = ()  # the worker's newest checkpoints; several, as the leader may miss a status
     open_step: tuple[int, int] | None = None  # after a script's failure: the open protocol step, and a digest
 
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """The leader's conclusions from a difference that has caused a rollback."""
+    """The leader's diagnosis of diverged training states that caused a rollback, including the suspected workers."""
 
-    step: GlobalStep  # this and `entry` are those of the `StateDifference`
+    step: GlobalStep  # `step` and `entry` are copied from the `StateDifference`
     entry: str
     number: int = 1  # counts the job's rollbacks after a difference
     suspects: tuple[WorkerId, ...] = ()  # their agents count a fault against their devices
@@ -46,11 +44,11 @@ class Damage:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """The leader's decision that new workers, which form the next *generation*, continue from a checkpoint."""
+    """The leader's decision to replace all workers with a new *generation* of workers that start from a checkpoint."""
 
     generation: int
     checkpoint: str
-    step: GlobalStep  # of the checkpoint
-    view: ViewNumber  # the last view of the generations before
+    step: GlobalStep  # the global step of the checkpoint
+    view: ViewNumber  # the last view before the rollback
     reason: str
     damage: Damage | None = None  # None unless the states have differed

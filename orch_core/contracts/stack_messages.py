@@ -1,4 +1,4 @@
-"""The answer of a host to `orch stacks`, which the leader relays and never commits."""
+"""The thread stacks that a host sends in reply to `orch stacks`. The leader forwards them without storing them."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -12,7 +12,7 @@ class Unknown(StrEnum):
 
     FROZEN = "frozen"
     EXITED = "exited"
-    NOT_READY = "not-ready"  # it is starting, or runs another program than orch's Python
+    NOT_READY = "not-ready"  # the process is starting, or runs a program other than orch's Python
     NO_ANSWER = "no-answer"
     TOO_MANY_THREADS = "too-many-threads"  # Python dumps the newest 100
     HOST_SILENT = "host-silent"

@@ -2,7 +2,7 @@
 
 Each status is complete and replaces the previous one. A worker sends :class:`WorkerStatus` and an agent
 :class:`AgentStatus`, on the stream on which they receive the cluster state. :class:`Progress` accompanies the cluster
-state and holds values that are worth displaying but not worth a commit.
+state and holds values that are only displayed, so the coordinators do not replicate them.
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,7 @@ class Phase(StrEnum):
     FOLLOWING = "following"  # a joiner that is catching up with the members from outside the view
     READY = "ready"  # waits to be admitted to a view
     TRAINING = "training"
-    DONE = "done"  # left its last step; serves the state until the end is committed
+    DONE = "done"  # has finished training, and offers its state to other workers until the end is committed
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class WorkerStatus:
     unreachable: tuple[WorkerId, ...] = ()  # members of `view` with which it cannot exchange hellos
     reached: tuple[WorkerId, ...] = ()  # for a joiner: the members and other joiners that answered its probes
     leaving: bool = False
-    left: Step | None = None  # its loops have ended after this step
+    left: Step | None = None  # the step after which the script left its training loops
     stops: Step | None = None  # its script asked to stop after this step and waits for the other members
     newcomer: bool = False  # it joined in the middle of an epoch and has not started an epoch yet
     astray: WorkerId | None = None  # a member whose cursor differed from this worker's in the open step
@@ -64,11 +64,9 @@ class WorkerStatus:
     owned: str = ""  # the parameters whose optimizer state it holds: see `Position.owned`
     owned_bytes: int = 0  # the size of those parameters
     has_shard_state: bool = False  # it holds sync strategy state for its shards
-    settled: bool = True  # as far as it knows all members have the optimizer state that they should have
+    settled: bool = True  # as far as the worker knows, all members hold the optimizer state assigned to them
     saved: tuple[str, int] | None = None  # its newest completed checkpoint, with the request number
-    unsaved: tuple[int, str] | None = (
-        None  # the newest checkpoint request for which it failed to write its part, and why
-    )
+    unsaved: tuple[int, str] | None = None  # the newest checkpoint request that the worker failed to write, and why
     warnings: tuple[str, ...] = ()  # warnings for the user about the checkpoints that it wrote
     starts_anew: bool = False  # it could not read any checkpoint
     unread: str = ""  # why reading failed, if a checkpoint may exist
@@ -87,20 +85,20 @@ class WorkerStatus:
     evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
     device_wait_s: float = 0.0  # how long its device has had work and completed none; see `stall_clock`
-    in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
+    in_collective: bool = False  # the device spends `device_wait_s` waiting for other workers in a collective
     fingerprint: str = ""  # the versions and hardware that all members must share; empty until it is ready
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
-    generation: int = 0  # in which its agent has started it: see `ClusterState.generation`
+    generation: int = 0  # the value of `ClusterState.generation` when the worker was started
     comparisons: Comparisons = field(default_factory=Comparisons)
-    held: Hold | None = None  # the hold of an update for which it waits
-    held_digest: str = ""  # of its state, if it is held at a checkpoint
-    findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
+    held: Hold | None = None  # the pause request of `orch update` at which the worker is waiting
+    held_digest: str = ""  # a hash of the worker's state, if it is paused at the checkpoint of an update
+    findings: tuple[Finding, ...] = ()  # the guard's findings that are not in the cluster state yet
     slow_exchange: str = ""  # the advice for a gradient exchange that takes longer than the passes
     hardware: str = ""  # its CPU's instruction set and the model of its accelerators
-    in_trial: bool = False  # it works for a framework adapter's trial, which the other members wait for
+    in_trial: bool = False  # a framework adapter is testing how to divide a batch, while the other members wait
     opened_evaluations: int = 0  # how many of the steps before `opened_step` had no gradients
     main_duties: MainDuties | None = None  # None until its script is ready
-    proposals: tuple[tuple[str, str], ...] = ()  # for `ClusterState.decisions`, until that has their names
+    proposals: tuple[tuple[str, str], ...] = ()  # proposed entries of `ClusterState.decisions` that are not decided yet
 
     @property
     def global_step(self) -> GlobalStep:
@@ -117,7 +115,7 @@ class ProcessState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """The step, shard and samples of a pass, which a worker records beforehand so its agent can report a crash."""
+    """The step, shard and samples that a worker is about to compute, recorded so that its agent can explain a crash."""
 
     step: GlobalStep
     shard: Shard
@@ -152,7 +150,7 @@ class ProcessReport:
     saw: ViewNumber | None = None  # for a dead worker: the newest view that it knew of; None: unknown
     agreed: Finished | None = None  # the end of training on which the members have agreed without a leader
     other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
-    local_rank: int | None = None  # in a worker with several processes: the one that has ended it
+    local_rank: int | None = None  # in a worker with several processes: the process that caused the worker to exit
     generation: int = 0  # see `WorkerStatus`
     cause: str = ""  # `HostFailure.cause`, if its end counts against the restart limit
     why: str = ""  # the error with which it has aborted
@@ -196,7 +194,7 @@ class AgentStatus:
     mode_report: str = ""  # the report of the plugin that `JobSpec.mode` names, as JSON
     machine: str = ""  # the launcher backend's name for its host; if empty, `host`
     health: str | None = ""  # why the site's health check has failed; None until it has a result
-    disk_is_full: bool = False  # the one with its job folder
+    disk_is_full: bool = False  # the disk that holds the agent's job folder is full
     started_at: float = 0.0  # Unix time, seconds
 
 
@@ -249,7 +247,7 @@ class Progress:
     first_step_at: float | None = None
     workers: tuple[WorkerProgress, ...] = ()
     training: Training | None = None
-    cursor: Cursor | None = None  # of the step that is open
+    cursor: Cursor | None = None  # the data position of the step in progress
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # by run.evaluate, or logged between two epochs
     evaluated_at: GlobalStep | None = None  # the global step of the newest of these values
     agents: tuple[AgentProgress, ...] = ()  # none in a job with one agent

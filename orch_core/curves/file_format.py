@@ -3,7 +3,7 @@
 ::
 
     curves/RUN/open-WRITER-000000.jsonl            appended to by one agent
-    curves/RUN/steps-000000004096-000000.jsonl     rows of the 4096 steps from that one on; replaced atomically
+    curves/RUN/steps-000000004096-000000.jsonl     rows of the 4096 steps from step 4096 on; replaced atomically
 
 RUN is the id of one start of the job, as in the names of its checkpoints. Neither the files' nor the lines' order has a
 meaning, and a row may occur any number of times. So every operation on these files can be interrupted and repeated.
@@ -19,30 +19,29 @@ import msgspec
 
 from orch_core.contracts.errors import ConfigurationError
 
+#: The name of the subfolder of a job's folder that contains the job's logged values.
 FOLDER: Final = "curves"
 VERSION: Final = 1
 OPEN, MERGED = "open-*.jsonl", "steps-*.jsonl"
 STEP: Final = "step"
 EVALUATION: Final = "evaluation"
 RESUME: Final = "resume"
-GRADIENT_NORM: Final = (
-    "orch:gradient-norm"  # the name of the guard's measure of a step, which the script has not logged
-)
+GRADIENT_NORM: Final = "orch:gradient-norm"  # the name of the curve of gradient norms, which orch itself records
 
 Kind = Literal["step", "evaluation", "resume"]
 
 
 class Block(msgspec.Struct, omit_defaults=True, gc=False):
-    """A line of a curve file, which stores rows of one kind and with the same names by column."""
+    """One line of a curve file: several rows of logged values with the same kind and names, stored by column."""
 
     version: int
     kind: Kind
     view: int
-    step: list[int]  # ascending; of a step, its number from 0, otherwise the number of steps that had been applied
+    step: list[int]  # ascending; the index of the step for the kind "step", otherwise the number of completed steps
     time: list[float]  # Unix time, seconds
     values: dict[str, list[float]]
-    checkpoint: str = ""  # of a resume: the checkpoint that a worker has restored
-    leads: bool = False  # of a step: the view's first member has logged the values
+    checkpoint: str = ""  # for the kind "resume": the checkpoint that a worker has restored
+    leads: bool = False  # for the kind "step": the view's first member has logged the values
 
 
 class _Versioned(msgspec.Struct):
@@ -101,9 +100,10 @@ def read_file(path: Path) -> Iterator[Block]:
 
 
 def merge(blocks: Iterable[Block]) -> list[Block]:
-    """Return fewer blocks with the same content, in which each row occurs once per view and set of names.
+    """Combine blocks of logged values into fewer blocks, and drop duplicate rows.
 
-    Of repeated evaluations the earliest counts; otherwise the row of the first member, and then the latest.
+    Among duplicate evaluation rows, the earliest row is kept. Among other duplicates, a row that the view's first
+    member logged is preferred, and then the latest row.
     """
     rows: dict[tuple[int, Kind, int, str, tuple[str, ...]], tuple[bool, float, list[float]]] = {}
     for block in blocks:

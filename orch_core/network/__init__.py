@@ -4,8 +4,8 @@ A caller passes an address and gets a socket from `links`, or a gRPC channel or 
 names.
 
 **Connections between hosts are encrypted** with TLS 1.3, and both ends present a certificate. Callers only pass the
-job's token: `authority` derives certificates from it, and `tls` provides an encrypted connection that works like a
-socket. Encryption is set up here:
+job's token: `certificate_authority` derives certificates from it, and `tls` provides an encrypted connection that works
+like a socket. These functions set up encryption:
 
 =======  ==============  ====================================
          TCP             gRPC
@@ -14,9 +14,9 @@ clients  `links.dial`    `calls.channel`, `calls.aio_channel`
 servers  `links.Server`  `calls.serve`
 =======  ==============  ====================================
 
-Calls to coordinators can change the job's code, so they are always encrypted. Other traffic that stays on a host is
-not: connections to loopback addresses, and links between workers of one host. With `--insecure` no link between workers
-is, because the token that they pass, `JobFile.tls_token`, is empty. Never send the token on such a connection.
+Calls to coordinators can change the job's code, so they are always encrypted. Other connections to loopback addresses,
+and connections between workers of one host, are not encrypted. With `--insecure`, no connection between workers is
+encrypted, because `JobFile.tls_token` is empty. Never send the token over an unencrypted connection.
 
 **Proxy.** If ORCH_PROXY is set to ``host:port``, every connection is opened through that proxy with HTTP CONNECT. The
 variable is read for each connection, because forked workers have their own environment. `orch demo partition` uses a

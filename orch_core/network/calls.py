@@ -13,11 +13,9 @@ from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.network.certificate_authority import NAME, identity
 from orch_core.network.hosts import leaves_host
 
-KEEPALIVE_MS = 2_000  # a host that is gone is noticed within twice this; also becomes TCP_USER_TIMEOUT
+KEEPALIVE_MS = 2_000  # a dead host is noticed within two such intervals; gRPC also uses it as TCP_USER_TIMEOUT
 CONNECT_MS = 1_000  # with gRPC's default of 20 s, TCP's back-off would cost 3 s or more after a partition heals
-CALLS_LIMIT = (
-    4 * WORKERS_LIMIT
-)  # concurrent calls per server: a stream for each worker and agent, also while it redials
+CALLS_LIMIT = 4 * WORKERS_LIMIT  # concurrent calls per server: one per worker and agent, and another for reconnecting
 
 _Options = Sequence[tuple[str, Any]]
 _BOTH: _Options = [
@@ -52,7 +50,7 @@ def channel(address: str, token: str) -> grpc.Channel:
 
 
 def aio_channel(address: str, token: str) -> grpc.aio.Channel:
-    """Return an asyncio gRPC channel like that of :func:`channel`."""
+    """Return an asyncio gRPC channel to ``host:port``, which uses TLS with certificates derived from `token`."""
     return grpc.aio.secure_channel(address, _credentials(token), options=[*_CLIENT, *_proxy_options()])
 
 
@@ -96,8 +94,11 @@ async def serve(
         add_services: A function that registers the services with the server.
         token: The job's token. If it is given, clients must use TLS with a certificate of the job.
         reserved: Whether the parent process holds the port with a socket from `links.reserve`.
-        host: An additional name for the certificate, for third-party clients; see `identity`.
-        spares_loopback: Whether to ignore `token` if the address is on loopback.
+        host: An additional host name or IP address for the server's certificate, for clients that verify the name.
+        spares_loopback: Whether to serve without TLS, even with a `token`, if `address` is a loopback address.
+
+    Returns:
+        The running server, and the port on which it listens.
 
     Raises:
         ConfigurationError: If the port is in use.

@@ -1,8 +1,8 @@
 """A certificate authority derived from the job's token.
 
-Every process can derive the same authority key from the token, and sign its own certificate with it. Exactly
-those who have the token can therefore make a certificate, and there is nothing to distribute or renew. For the same
-reason certificates never expire, so wrong clocks do no harm.
+Every process can derive the same authority key from the token, and sign its own certificate with that key. A process
+can therefore create a certificate only if it has the token, and there is nothing to distribute or renew. Certificates
+never expire, so wrong clocks do no harm.
 
 Anyone who connects receives a certificate and could try tokens offline until one matches its signature. So commands
 check a token that the user has chosen with :func:`is_random`.
@@ -26,8 +26,8 @@ ADVICE = (
     "give --token-file the name of a new file to have a good one made, or take 32 random hexadecimal digits "
     "(openssl rand -hex 16)"
 )
-_CONTEXT = b"orch job certificate authority 1"  # of the derived key (RFC 5869, "info")
-_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of the curve P-256
+_CONTEXT = b"orch job certificate authority 1"  # the "info" input of the key derivation (RFC 5869)
+_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # the order of the curve P-256
 _SEED_BYTES = 48  # 16 more than a key has, so that the remainder is as good as random (FIPS 186-5, A.2.1)
 _FIRST_DAY = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _NO_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)  # RFC 5280, 4.1.2.5
@@ -60,7 +60,7 @@ def check_random(token: str) -> None:
 
 
 def adopt(token: str, credentials: Sequence[str]) -> None:
-    """Use another process's `identity`, given as text, which saves this one 40 ms of imports. It may be empty."""
+    """Reuse TLS credentials that another process created, which saves 40 ms of imports. Ignore empty `credentials`."""
     if len(credentials) == len(Identity._fields):
         _identities.setdefault((token, ""), Identity(*(part.encode() for part in credentials)))
 

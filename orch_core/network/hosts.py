@@ -74,8 +74,8 @@ def read_list(file: str | Path) -> tuple[str, ...]:
 def leaves_host(address: str) -> bool:
     """Return whether other hosts may be able to reach an address, so that its traffic needs encryption.
 
-    The answer depends only on the text, so both ends of a connection agree and nothing is resolved. A name that
-    resolves to loopback here (see :func:`to_listen_on`) may resolve to this host elsewhere.
+    No name is resolved, so both ends of a connection get the same answer. A host's own name counts as reachable even
+    if the host itself resolves that name to a loopback address (see :func:`to_listen_on`).
 
     Args:
         address: An address of the form ``host:port``.
@@ -101,7 +101,8 @@ def to_listen_on(host: str) -> str:
         host: The name or IP address that clients use.
 
     Returns:
-        The wildcard address if `host` is such a name, and otherwise `host` itself.
+        The wildcard address if `host` is a name that other hosts may use but that resolves to loopback on this host.
+        Otherwise `host` itself.
 
     Raises:
         ConfigurationError: If the name is unknown.

@@ -21,7 +21,7 @@ from orch_core.network.hosts import Endpoint, endpoints, leaves_host, look_up, s
 KEEPALIVE_S = 1
 BACKLOG = 4096  # all workers of a job may dial at once; the kernel lowers it to net.core.somaxconn
 ACCEPT_AGAIN_S = 0.05
-HEAD_LIMIT = 8192  # bytes of a request to a proxy, or of its answer
+HEAD_LIMIT = 8192  # the maximum bytes in the HTTP headers of a request to a proxy, or of its response
 
 Receive: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
 
@@ -47,7 +47,7 @@ def configure(sock: socket.socket) -> None:
 
 
 def limit_silence(sock: socket.socket, silence_ms: int) -> None:
-    """End the connection if data is unacknowledged for `silence_ms`, which keepalives do not. 0: never."""
+    """Make the connection fail if sent data stays unacknowledged for `silence_ms`. The value 0 removes the limit."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
 
 
@@ -79,7 +79,7 @@ async def dial(
             never encrypted.
         spares_host: Whether to skip encryption if the peer turns out to be on this host. The :class:`Server` must have
             this option, too.
-        connected: A function that gets the socket when the peer's kernel has accepted, before any TLS handshake.
+        connected: A function that is called with the socket once TCP has connected, before any TLS handshake.
 
     Returns:
         A connected, non-blocking socket, which the caller must close.
@@ -183,10 +183,10 @@ def reserve(address: str) -> socket.socket:
 
 
 def claim(address: str) -> socket.socket | None:
-    """Return a socket if `address` belongs to this host and no other process holds such a socket, otherwise None.
+    """Try to lock a local address, in order to elect one of several processes that were given the same address.
 
-    This elects one of several processes that were given the same address. The socket is bound to the UDP port and
-    never used, so the TCP port stays free. Raises ConfigurationError if the name is unknown.
+    Returns the socket that holds the lock, or None if the address belongs to another host or is already locked. The
+    socket binds the UDP port, so the TCP port stays free. Raises ConfigurationError if the host name is unknown.
     """
     endpoint = endpoints(*split(address))[0]
     lock = _tracked(socket.socket(endpoint.family, socket.SOCK_DGRAM))
@@ -204,6 +204,9 @@ def listen(host: str, port: int = 0) -> socket.socket:
     Args:
         host: The name or IP address to bind.
         port: The port to bind, or 0 for any free port.
+
+    Returns:
+        The listening socket, which the caller must close or pass to a :class:`Server`.
 
     Raises:
         ConfigurationError: If the name is unknown.
@@ -235,8 +238,8 @@ class Server:
 
     Args:
         listener: A bound socket, from :func:`listen` or :func:`reserve`. The server closes it when it stops.
-        receive: The coroutine function that takes over each connection. The server closes a connection only if its task
-            fails or is cancelled, even before it has started.
+        receive: The coroutine function that is called with each accepted socket, and must close it. The server closes
+            the socket only if the function raises an exception or its task is cancelled.
         failed: A function that is called with the exception of a failed task. The server keeps running.
         token: The job's token if connections must be encrypted, and otherwise "".
         spares_host: Whether to accept unencrypted connections from this host even with a `token`.
@@ -339,7 +342,7 @@ class Server:
             self._failed(error)
 
 
-# ---- both
+# ---- clients and servers
 
 
 async def streams(sock: socket.socket, *, unanswered_ms: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

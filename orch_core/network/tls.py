@@ -3,7 +3,7 @@
 :class:`Sealed` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
 ``ssl.SSLSocket`` is not enough: asyncio refuses it, and it has no scatter/gather I/O.
 
-Links are redialled in each view, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
+Workers reconnect in each view, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
 third of the CPU time of the default curve. No session tickets are sent, because the dialling end of a link never reads,
 and closing a socket with unread data resets the connection.
 
@@ -165,7 +165,7 @@ def prepare(token: str) -> None:
 
 
 async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.socket:
-    """Perform a TLS handshake on a non-blocking socket, verify that the peer belongs to the job, and return the result.
+    """Perform a TLS handshake on a non-blocking socket, verify the peer's certificate, and return the encrypted socket.
 
     `accepted` selects the server side. `sock` must not be used afterwards, and is closed on failure. Raises OSError.
     """
@@ -232,8 +232,9 @@ def _context(token: str, accepted: bool) -> ssl.SSLContext:
 
 
 def _load(context: ssl.SSLContext, known: Identity) -> None:
-    """Load the certificate and key into `context` through pipes: OpenSSL only reads paths, and the key must stay off
-    disk.
+    """Load the certificate and the private key into `context`.
+
+    OpenSSL reads them only from paths, and the key must never be written to disk, so both are passed through pipes.
     """
     ends = [os.pipe(), os.pipe()]
     try:

@@ -87,8 +87,8 @@ class Wish(IntEnum):
 
     TRAIN = 0
     SAVE = 1
-    RESIZE = 2  # save, and park if that has succeeded
-    LEAVE = 3  # save, and park in any case
+    RESIZE = 2  # save, and wait to be killed if the save has succeeded
+    LEAVE = 3  # save, and wait to be killed even if the save has failed
 
 
 @dataclass(frozen=True, slots=True)

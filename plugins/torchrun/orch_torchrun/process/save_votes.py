@@ -26,23 +26,24 @@ from orch_torchrun.settings import settings_of
 
 Value = TypeVar("Value")
 
-SHORTEST_S = 60.0  # between two saves
+SHORTEST_S = 60.0  # the minimum time between two saves
 BUDGET = 0.02  # the share of the time that saves may take while nothing has crashed
 
 current: "SaveVotes | None" = None  # for the script's own calls, in a rank without `--autosave`
 
 
 def interval_s(took_s: float, crashes: int, age_s: float) -> float:
-    """Return the time until the next save, for a job that has had so many crashes in `age_s` seconds.
+    """Return the seconds until the next save, given the duration of a save and the job's crashes in `age_s` seconds.
 
-    With crashes it is the interval that loses the least time (Young, 1974), unless the budget allows a shorter one.
+    The interval keeps saving within its share of the total time. After crashes, the interval that minimizes the
+    expected loss of time (Young, 1974) is used if it is shorter.
     """
     best_s = math.sqrt(2 * took_s * max(0.0, age_s) / crashes) if crashes else math.inf
     return max(SHORTEST_S, min(took_s / BUDGET, best_s))
 
 
 class SaveVotes:
-    """One rank's part in the votes, and its reports to its agent. All ranks must call the methods in the same order."""
+    """One rank's interface for voting on when to save. All ranks must call the methods in the same order."""
 
     def __init__(self, order: RankOrder, job: JobFile, flush_telemetry: Callable[[], None]) -> None:
         self._flush_telemetry = flush_telemetry
@@ -50,9 +51,9 @@ class SaveVotes:
         self._settings, self._sigterm = settings_of(job.spec), Deferral()
         self._shared: memoryview[Any] = memoryview(attach(order.counters, counters.SIZE)).cast("d")
         self._wish, self._request = Wish.TRAIN, 0  # the newest vote's result
-        self._failures = 0  # of saves, in a row
+        self._failures = 0  # the number of consecutive failed saves
         self._due = math.inf
-        self._began_at: float | None = None  # Unix time: when the ranks agreed on the open save
+        self._began_at: float | None = None  # Unix time: when the ranks agreed on the save in progress
 
     @property
     def steps(self) -> int:
@@ -68,7 +69,7 @@ class SaveVotes:
 
     @property
     def must_park(self) -> bool:
-        """Whether the ranks make no further step after the newest vote and its save."""
+        """Whether the last vote requires the ranks to stop training after the save, and wait to be killed."""
         return self._wish is Wish.LEAVE or (self._wish is Wish.RESIZE and not self._failures)
 
     def can_save(self) -> bool:
@@ -76,7 +77,10 @@ class SaveVotes:
         return bool(self._shared[counters.CAN_SAVE])
 
     def vote(self, *, insists: bool = False) -> bool:
-        """Return whether any rank wants to save now. The first call announces that this rank can."""
+        """Vote with all ranks, and return whether any rank requests a save now.
+
+        The first call also reports to the agent that this rank is able to save.
+        """
         if not self.can_save():
             self._shared[counters.CAN_SAVE] = 1
             self._sigterm.begin()
@@ -109,12 +113,13 @@ class SaveVotes:
             self.park()
 
     def park_if_asked_since_save(self) -> None:
-        """Vote again, and park if an end was announced since the last vote. Call this only between a save and a step.
+        """Vote again after a save, and stop training if a shutdown was requested during the save.
 
-        Otherwise a notice during a save would need time for the rest of that save, a step and another save.
+        Call this method before the next step. Without this vote, a preemption notice that arrives during a save would
+        need time for the rest of that save, a step and another save.
         """
         self.vote()
-        self._began_at = None  # any other wish to save is still there at the next vote
+        self._began_at = None  # any other request to save is still pending at the next vote
         self.park_if_asked()
 
     def park(self) -> NoReturn:
@@ -128,7 +133,7 @@ class SaveVotes:
             time.sleep(SHORTEST_S)
 
     def withdraw(self, *, is_alone: bool = False) -> None:
-        """Stop voting. With `is_alone`, as after an exception, the report that all ranks share stays as it is."""
+        """Stop taking part in votes. Pass `is_alone` if only this rank stops, to leave the shared report unchanged."""
         self._shared[counters.CAN_SAVE] = 0
         if not is_alone:
             self.send(can_save=False)

@@ -29,7 +29,8 @@ Invariants:
 * **A step is computed with the plan's shard count, or not at all.** A member that has another one, or whose script has
   run out of memory, *falls back*: it only serves its state from then on. See ``leader.recutting``.
 
-In names here, *beside* refers to the data that a joiner receives outside any view, before it is a member.
+A *hello* is the message with which a worker reports its position to the other members when a view begins. A *joiner* is
+a new worker that is not a member yet. It *catches up* by receiving the state, and then the results of each later step.
 """
 
 from collections import deque
@@ -145,8 +146,7 @@ class SaveAlone:
 
 @dataclass(frozen=True, slots=True)
 class LookBack:
-    """The task of checking for a checkpoint newer than State(`step`), which members that have since died may have
-    saved.
+    """The task of checking whether workers that have since died saved a checkpoint newer than State(`step`).
 
     If there is one, exit so that a new incarnation resumes from it. Otherwise call :meth:`Stepper.looked_back`.
     """
@@ -318,7 +318,7 @@ class Stepper:
 
     stage: Stage = Stage.BETWEEN
     applied: Step | None = None  # by the script; BEFORE_FIRST_STEP with State(0), None without a state
-    over: str = ""  # "" | "steps" | "stop" | "left": why there are no more steps
+    over: str = ""  # why training has ended: "steps" (all done), "stop" (on request), "left" (script left its loop)
     ended: bool = False  # the end of training is committed
     plan: Plan | None = None  # the newest plan adopted
     cut: int = 0  # the number of the resharding request in effect
@@ -369,6 +369,7 @@ class Stepper:
 
     @property
     def level(self) -> bool:
+        """Whether this joiner has caught up with the members at least once."""
         return self.catch_up.level
 
     @property
@@ -867,7 +868,7 @@ class Stepper:
             self._reshard(step, cut.shards)
 
     def _cut_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
-        """Return the resharding in effect after a step that has `present`, and whose barrier has chosen `wanted`."""
+        """Return the resharding in effect after a step: the barrier's choice `wanted` if it applies, else `present`."""
         if self.requests.full_shards and not learns:
             return present  # `--shards` can repeat only a change that directly follows a training step
         return wanted if wanted is not None and wanted.number > present.number else present
