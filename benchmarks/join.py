@@ -155,12 +155,12 @@ def disturb(folder: Path, workers: int, kills: int, rng: random.Random, *, cold:
                 raise
             calm, before, window = [], [], []
             for other in others:
-                told_by = marks(folder / "marks", other)
-                times = [at for what, _, at, _ in told_by if what == "step"]
+                other_marks = marks(folder / "marks", other)
+                times = [at for what, _, at, _ in other_marks if what == "step"]
                 calm += [b - a for a, b in pairwise(times) if killed - 1.0 <= a and b <= killed]
                 before += [b - a for a, b in pairwise(times) if b >= killed - (gradient - began) and b <= killed]
                 window += [
-                    b - a for a, b in pairwise(times) if max(began, recovered_at(told_by, killed)) <= a <= gradient
+                    b - a for a, b in pairwise(times) if max(began, recovered_at(other_marks, killed)) <= a <= gradient
                 ]
             median = statistics.median(calm)
             took = (gradient - killed, gradient - began, median, max(before, default=median))
@@ -226,8 +226,8 @@ def widen(folder: Path, joins: int) -> dict[str, Any]:
             print(f"wide join: {said}", file=sys.stderr, flush=True)
             job.orch("scale", "1")
             job.wait("the other has left", lambda status: len(members(status)) == 1)
-        told = log.read_text(errors="replace")
-    captures = [float(ms) / 1000 for ms in re.findall(r"event=captured .* ms=([\d.]+)", told)]
+        log_text = log.read_text(errors="replace")
+    captures = [float(ms) / 1000 for ms in re.findall(r"event=captured .* ms=([\d.]+)", log_text)]
     assert len(captures) >= joins, "every join has captured a state"
     capture, copied = statistics.median(captures), statistics.median(copies)
     wait = statistics.median(map(sum, zip(waited[::2], waited[1::2], strict=True)))
@@ -297,7 +297,7 @@ def steps_of_views(log: Path, members: int) -> list[int]:
     return [int(step) for step in found]
 
 
-def told(joins: list[Join]) -> dict[str, Any]:
+def summarize_joins(joins: list[Join]) -> dict[str, Any]:
     to_gradient = [j.exec_to_gradient_s for j in joins]
     return {
         "joins": len(joins),
@@ -338,11 +338,13 @@ def main() -> int:
             for how, joins in found.items():
                 folder = Path(name) / f"{how}{number}"
                 joins += disturb(folder, options.workers, options.kills, rng, cold=how == "cold")
-                print(f"{how} job {number + 1}: {told(joins[-options.kills :])}", file=sys.stderr, flush=True)
+                print(
+                    f"{how} job {number + 1}: {summarize_joins(joins[-options.kills :])}", file=sys.stderr, flush=True
+                )
         wide = widen(Path(name) / "wide", options.wide_joins) if options.wide_joins else None
         sizes = {kind: measure_sizes(Path(name) / kind, kind) for kind in options.sizes}
     result: dict[str, Any] = {"version": 1, "cores": os.cpu_count(), "workers": options.workers}
-    result |= {how: told(joins) for how, joins in found.items() if joins}
+    result |= {how: summarize_joins(joins) for how, joins in found.items() if joins}
     result |= {"wide": wide} if wide else {}
     result |= sizes
     print(json.dumps(result, indent=2) if options.json else "\n".join(f"{k}: {v}" for k, v in result.items()))

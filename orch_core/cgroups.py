@@ -92,10 +92,10 @@ def _groups(controller: str, root: Path, pid: str = "self") -> Iterator[Path]:
     path, mount = own.get(names), _mounts(root).get(controller if names else "")
     if path is None or mount is None:
         return
-    top, shown = mount
-    below = Path(path).relative_to(shown) if Path(path).is_relative_to(shown) else Path()
+    mount_point, mounted_group = mount
+    below = Path(path).relative_to(mounted_group) if Path(path).is_relative_to(mounted_group) else Path()
     for folder in (below, *below.parents):
-        yield top / folder
+        yield mount_point / folder
 
 
 @functools.cache
@@ -106,10 +106,10 @@ def _mounts(root: Path) -> dict[str, tuple[Path, str]]:
         mount, _, system = line.partition(" - ")
         kind, _, rest = system.partition(" ")
         if kind in ("cgroup", "cgroup2"):
-            _, _, _, shown, where, *_ = mount.split(" ")
+            _, _, _, mounted_group, where, *_ = mount.split(" ")
             options = rest.partition(" ")[2]  # after the source, which may be empty
             for name in options.split(",") if kind == "cgroup" else [""]:
-                found.setdefault(name, (root / where.lstrip("/"), shown))
+                found.setdefault(name, (root / where.lstrip("/"), mounted_group))
     return found
 
 

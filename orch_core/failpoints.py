@@ -57,7 +57,7 @@ _armed: dict[str, list[Failpoint]] | None = None
 def reach(point: str, step: int = -1) -> None:
     """Mark a place in the code at which a test can kill, stop or delay this process.
 
-    The call does nothing unless the environment variable ``ORCH_FAILPOINTS`` sets an action for this place.
+    The call does nothing unless the process was started with an action in ``ORCH_FAILPOINTS`` for this place.
 
     Args:
         point: The name of the place, such as ``"persist"``. The names are the keys of ``orch_core.failpoints.POINTS``.
@@ -76,13 +76,13 @@ def arm(spec: str, who: str = "") -> None:
     `spec` has the format of ORCH_FAILPOINTS. Raises ConfigurationError if it is invalid.
     """
     global _armed
-    mine: dict[str, list[Failpoint]] = {}
+    selected: dict[str, list[Failpoint]] = {}
     for entry in filter(None, (part.strip() for part in spec.split(","))):
         text, _, prefix = entry.partition("@")
         failpoint = _parse(text)
         if not prefix or who == prefix or who.startswith(f"{prefix}."):
-            mine.setdefault(failpoint.point, []).append(failpoint)
-    _armed = mine or None
+            selected.setdefault(failpoint.point, []).append(failpoint)
+    _armed = selected or None
 
 
 def disarm() -> None:
@@ -94,11 +94,11 @@ def _reach(armed: dict[str, list[Failpoint]], point: str, step: int) -> None:
     for failpoint in armed.get(point, ()):
         if failpoint.step is None or failpoint.step == step:
             armed[point].remove(failpoint)  # each failpoint fires only once
-            _act(failpoint)
+            _run_action(failpoint)
             return
 
 
-def _act(failpoint: Failpoint) -> None:
+def _run_action(failpoint: Failpoint) -> None:
     os.write(2, f"orch: failpoint {failpoint.point} fires: {failpoint.action}\n".encode())  # unbuffered, before a kill
     match failpoint.action:
         case "kill":

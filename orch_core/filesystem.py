@@ -7,8 +7,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
-CANNOT = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF, errno.EISDIR, errno.ENOTTY}
-FORBIDDEN = {errno.EACCES, errno.EPERM}
+UNSUPPORTED_ERRNOS = {
+    errno.EINVAL,
+    errno.ENOTSUP,
+    errno.EOPNOTSUPP,
+    errno.ENOSYS,
+    errno.EBADF,
+    errno.EISDIR,
+    errno.ENOTTY,
+}
+PERMISSION_ERRNOS = {errno.EACCES, errno.EPERM}
 
 
 def flush_folder(folder: Path) -> None:
@@ -25,13 +33,13 @@ def flush_folder(folder: Path) -> None:
     try:
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
-        if error.errno in FORBIDDEN:
+        if error.errno in PERMISSION_ERRNOS:
             return  # the directory may be writable without being readable
         raise
     try:
         os.fsync(handle)
     except OSError as error:
-        if error.errno not in CANNOT | FORBIDDEN:
+        if error.errno not in UNSUPPORTED_ERRNOS | PERMISSION_ERRNOS:
             raise
     finally:
         os.close(handle)

@@ -10,13 +10,15 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-#: The module that stands for a forwarded module, or that defines a forwarded name of `orch_core`.
+#: A map from each forwarded name to the module that implements it.
 FORWARDED = {
     "orch_core.init": "orch_runtime.worker.run",
     "orch_core.Run": "orch_runtime.worker.run",
     "orch_core.mixed": "orch_streams.mixing",
     "orch_core.shuffled": "orch_streams.shuffling",
+    "orch_core.curves.file_format": "orch_runtime.curves.file_format",
     "orch_core.curves.reader": "orch_runtime.curves.reader",
+    "orch_core.host_summary": "orch_runtime.host_summary",
     "orch_core.testing.checkpoint": "orch_testing.checkpoint",
     "orch_core.testing.consensus": "orch_testing.consensus",
     "orch_core.testing.fake_device": "orch_testing.fake_device",
@@ -24,14 +26,16 @@ FORWARDED = {
     "orch_core.testing.netns": "orch_testing.netns",
     "orch_core.testing.sync": "orch_testing.sync",
 }
+#: The keys of FORWARDED that are functions or classes. All other keys are modules.
+ATTRIBUTES = ("orch_core.init", "orch_core.Run", "orch_core.mixed", "orch_core.shuffled")
 LEGACY = "orch_runtime.legacy.modules"  # finds the former internal modules that released plugins import
 
 
 def name(attribute: str) -> Any:
-    """Return a forwarded attribute of `orch_core`."""
-    if (module := FORWARDED.get(f"orch_core.{attribute}")) is None:
+    """Import and return an attribute of `orch_core`, such as `init`, that another distribution defines."""
+    if (fullname := f"orch_core.{attribute}") not in ATTRIBUTES:
         raise AttributeError(f"module 'orch_core' has no attribute {attribute!r}")
-    return getattr(_import(module), attribute)
+    return getattr(_import(FORWARDED[fullname]), attribute)
 
 
 def install() -> None:
@@ -40,10 +44,10 @@ def install() -> None:
 
 
 class _Finder:
-    """An importer that gives a module of another distribution a second name."""
+    """An import hook that makes a module of another distribution importable as a submodule of `orch_core`."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if fullname in FORWARDED and fullname.count(".") > 1:
+        if fullname in FORWARDED and fullname not in ATTRIBUTES:
             return ModuleSpec(fullname, self)  # type: ignore[arg-type]  # Loader is slow to import
         return _import(LEGACY).find_spec(fullname) if fullname.startswith("orch_core.") else None
 

@@ -285,10 +285,10 @@ def past_span(
     if not _spans.is_open:
         return 0
     hurry()
-    mine = span_id or new_span_id()
+    span_id = span_id or new_span_id()
     trace_id = trace.id if trace is not None else secrets.randbits(128) or 1
-    _spans.put(PastSpan(name, trace_id, mine, parent, start_ns, max(start_ns, end_ns), _prefixed(attributes or {})))
-    return mine
+    _spans.put(PastSpan(name, trace_id, span_id, parent, start_ns, max(start_ns, end_ns), _prefixed(attributes or {})))
+    return span_id
 
 
 def new_span_id() -> int:
@@ -397,15 +397,15 @@ def listen(speakers: Speakers) -> None:
     global _speakers
     _speakers = speakers
     _spans.is_open = True
-    for act in _when_listening:
-        act()
+    for callback in _when_listening:
+        callback()
 
 
-def when_listening(act: Callable[[], None]) -> None:
+def when_listening(callback: Callable[[], None]) -> None:
     """Run a callback when an exporter calls :func:`listen`, or immediately if an exporter has already done so."""
-    _when_listening.append(act)
+    _when_listening.append(callback)
     if _spans.is_open:
-        act()
+        callback()
 
 
 def is_listened_to() -> bool:

@@ -46,7 +46,7 @@ def v1(tmp_path):
     return Host(tmp_path, V1_MOUNTS, groups, shown="/docker/abc")
 
 
-def test_v2_has_quota_and_period_in_one_file_and_max_is_none(v2):
+def test_v2_reads_the_cpu_quota_and_max_means_unlimited(v2):
     """cgroup-v2, "cpu.max": "$MAX $PERIOD", where "max" for $MAX "indicates no limit"."""
     v2.write("sys/fs/cgroup/pod/box/cpu.max", "max 100000\n")
     assert cgroups.cpus(v2.root) == 64
@@ -66,7 +66,7 @@ def test_available_memory_includes_file_cache_and_excludes_what_neighbours_use_o
     assert [*cgroups.memory_available(v2.root)] == [715, 115]
 
 
-def test_v1_has_two_files_and_minus_one_is_none(v1):
+def test_v1_reads_the_cpu_quota_and_minus_one_means_unlimited(v1):
     """CFS Bandwidth Control: "A value of -1 for cpu.cfs_quota_us indicates" no restriction."""
     v1.write("sys/fs/cgroup/cpu,cpuacct/cpu.cfs_period_us", "50000\n")
     v1.write("sys/fs/cgroup/cpu,cpuacct/cpu.cfs_quota_us", "-1\n")
@@ -77,7 +77,7 @@ def test_v1_has_two_files_and_minus_one_is_none(v1):
     assert cgroups.cpu_time_s(v1.root) == 2.5
 
 
-def test_the_memory_of_a_container_is_its_limit_and_files_that_can_be_forgotten_are_not_used(v2):
+def test_v2_reports_the_memory_limit_and_usage_without_inactive_cache(v2):
     v2.write("sys/fs/cgroup/pod/box/memory.max", "max\n")
     host = cgroups.memory_limit(v2.root)
     assert host == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
@@ -96,7 +96,7 @@ def test_a_mount_may_have_no_source(tmp_path):
     assert cgroups.cpus(bare.root) == 2
 
 
-def test_so_it_is_with_v1(v1):
+def test_v1_reports_the_memory_limit_and_usage(v1):
     v1.write("sys/fs/cgroup/memory/memory.limit_in_bytes", UNLIMITED_V1)
     assert cgroups.memory_limit(v1.root) == os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     assert cgroups.memory_used(v1.root) is None
@@ -115,7 +115,7 @@ def test_a_frozen_group_is_seen_from_its_events(v2):
     assert cgroups.is_frozen(17, v2.root)
 
 
-def test_with_v1_from_its_state(v1):
+def test_v1_detects_a_frozen_group_from_its_freezer_state(v1):
     v1.write("proc/17/cgroup", "8:freezer:/docker/abc/worker\n0::/\n")
     v1.write("sys/fs/cgroup/freezer/worker/freezer.state", "THAWED\n")
     assert not cgroups.is_frozen(17, v1.root)
@@ -123,7 +123,7 @@ def test_with_v1_from_its_state(v1):
     assert cgroups.is_frozen(17, v1.root)
 
 
-def test_where_there_is_nothing_to_read_the_host_counts(tmp_path):
+def test_the_hosts_limits_apply_without_cgroup_files(tmp_path):
     assert cgroups.cpus(tmp_path) == 64
     assert cgroups.memory_used(tmp_path) is None
     assert not cgroups.is_frozen(17, tmp_path)

@@ -33,7 +33,7 @@ def test_an_unarmed_point_costs_far_less_than_a_microsecond() -> None:
     assert best < 1e-6  # about 40 ns; the bound only shows that nothing is parsed or looked up
 
 
-def test_it_fires_at_its_point_and_step_once() -> None:
+def test_a_failpoint_fires_once_at_its_point_and_step() -> None:
     arm("applied:3:raise")
     reach("applied", 2)
     reach("outer-body", 3)
@@ -97,7 +97,7 @@ def test_a_misspelt_failpoint_is_an_error_and_not_a_test_that_tests_nothing(spec
 
 
 @pytest.mark.parametrize(("action", "code"), [("kill", -9), ("exit:17", 17), ("sleep:1", 0)])
-def test_actions(action: str, code: int) -> None:
+def test_each_action_has_its_effect_on_the_process(action: str, code: int) -> None:
     program = f"from orch_core.failpoints import arm, reach; arm('send:4:{action}', 'c0'); reach('send', 4)"
     assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == code
 

@@ -40,7 +40,7 @@ def test_a_writer_that_fails_half_way_leaves_the_old_file_and_nothing_else(tmp_p
     assert (path.read_text(), os.listdir(tmp_path)) == ("old", ["model"])
 
 
-def test_what_a_writer_writes_is_the_file(tmp_path):
+def test_a_callback_can_write_the_content(tmp_path):
     write_atomically(tmp_path / "model", lambda file: file.write(b"new"), temporary=tmp_path / "scratch")
     assert (tmp_path / "model").read_bytes() == b"new"
     assert os.listdir(tmp_path) == ["model"]

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 import orch_core
-from orch_core.forwarding import FORWARDED
+from orch_core.forwarding import ATTRIBUTES, FORWARDED
 from orch_runtime.legacy import modules as legacy
 
-MODULES = [name for name in FORWARDED if name.count(".") > 1]
+MODULES = [name for name in FORWARDED if name not in ATTRIBUTES]
 
 
 @pytest.mark.parametrize("name", MODULES)

@@ -104,7 +104,7 @@ def constants() -> dict[str, str]:
     return {n: v for n, v in vars(telemetry).items() if n.isupper() and isinstance(v, str) and n != "SCOPE"}
 
 
-def test_the_page_tells_of_every_metric_with_its_unit_and_kind(seen: dict) -> None:
+def test_the_manual_lists_every_metric_with_its_unit_and_kind(seen: dict) -> None:
     told = {named(row[0])[0]: [row[1], KINDS[row[2]]] for row in rows("Metrics")}
     assert told == seen["metrics"]
 
@@ -115,7 +115,7 @@ def test_histograms_tell_a_millisecond_from_a_second(seen: dict) -> None:
     assert {tuple(bounds) for bounds in seen["bounds_s"]} == {telemetry.BOUNDS_S}
 
 
-def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
+def test_the_manual_lists_every_span_and_its_sender() -> None:
     told = {named(row[0])[0]: row[3] for row in rows("Spans")}
     assert set(told) == set(constants().values())
     assert set(told.values()) == {"worker", "agent", "coordinator"}
@@ -150,7 +150,7 @@ def test_without_an_exporter_everything_is_a_no_op() -> None:
     assert not journal.STEPS.is_open
 
 
-def test_nothing_is_named_that_is_never_measured() -> None:
+def test_all_declared_telemetry_is_recorded_somewhere() -> None:
     """A metric that is declared but never recorded would show as an empty chart."""
     sources = [*TREE.glob("plugins/runtime/orch_*/**/*.py"), *TREE.glob("plugins/torchrun/orch_*/**/*.py")]
     code = "".join(path.read_text() for path in sources)
@@ -162,7 +162,7 @@ def test_nothing_is_named_that_is_never_measured() -> None:
     assert {name for name in of_workers if f"instruments.{name}." not in code} == set()
 
 
-def test_every_process_makes_the_same_trace_of_a_step_and_another_job_another() -> None:
+def test_trace_ids_match_across_processes_and_differ_between_jobs() -> None:
     trace = telemetry.trace_of(telemetry.RECOVERY, "digits", 1700000000.25, 3)
     assert trace.id == 111551398890566198533950350766781709083 and trace.root == 17638419041432341881
     others = [

@@ -51,7 +51,7 @@ HAS_LEFT = "has left"  # `Slot.why` for Ending.LEFT
 V = TypeVar("V", "ClusterState", "Slot", "Assignment")
 
 
-def amended(value: V, **fields: object) -> V:
+def replace_if_changed(value: V, **fields: object) -> V:
     """Return a copy of `value` with `fields` replaced, or `value` itself if no field would change.
 
     This is cheaper than ``dataclasses.replace`` for rules that run on every status and rarely change anything.
@@ -581,7 +581,7 @@ class ClusterState:
         return tuple(views)
 
     @cached_property
-    def removals_for_links(self) -> tuple[tuple[View, frozenset[SlotId]], ...]:
+    def connectivity_removals(self) -> tuple[tuple[View, frozenset[SlotId]], ...]:
         """The recent views that removed silent or unreachable workers, each paired with the removed workers' slots."""
         causes = (Cause.SILENCE, Cause.UNREACHABLE)
         return tuple((new, old.slots - new.slots) for old, new in pairwise(self.history) if new.cause in causes)
@@ -637,10 +637,10 @@ class ClusterState:
             self, events=(*self.events, *events)[-EVENTS_KEPT:], events_total=self.events_total + len(events)
         )
 
-    def waiting(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
+    def with_waiting_event(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
         """Return the cluster state with a "waiting" event appended, unless one exists for this cause and worker."""
         is_known = any((one.kind, one.cause, one.worker) == (EventKind.WAITING, cause, worker) for one in self.events)
-        return self if is_known else self.told(at, EventKind.WAITING, text, worker, cause=cause)
+        return self if is_known else self.with_event(at, EventKind.WAITING, text, worker, cause=cause)
 
     def numbered_events(self, first: int = 0) -> list[Event]:
         """Return the stored events whose sequence number is at least `first`, with `Event.number` filled in."""
@@ -698,13 +698,13 @@ class ClusterState:
         return tuple(name for name in self.checkpoints if name not in (NEWEST, UNHEARD))
 
     @property
-    def begins_anew(self) -> bool:
+    def is_starting_over(self) -> bool:
         """Whether training is starting over because no worker holds the state, and the new view is not formed yet."""
         view = self.view
         return view is not None and view.fresh and view.number > 1 and self.formed != view.number
 
     @property
-    def loses_steps(self) -> bool:
+    def may_have_lost_steps(self) -> bool:
         """Whether training steps may have been lost since the last view in which all members held the state.
 
         Steps may be lost if a later view starts training over, or has none of that view's members. The number of lost
@@ -717,7 +717,7 @@ class ClusterState:
         )
 
     @property
-    def filled(self) -> tuple[Slot, ...]:
+    def active_slots(self) -> tuple[Slot, ...]:
         """The slots that have a live worker or will get one, excluding those vacated for good."""
         wanted_slots = self.wanted_slot_set
         return tuple(slot for slot in self.places if slot.state is not IncarnationState.GONE or slot.id in wanted_slots)
@@ -740,7 +740,7 @@ class ClusterState:
     def _draining_set(self) -> frozenset[WorkerId]:
         return frozenset(self.draining)
 
-    def sends_away(self, worker: WorkerId) -> bool:
+    def must_leave(self, worker: WorkerId) -> bool:
         """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""
         return worker in self._draining_set or slot_and_incarnation(worker)[0] not in self.wanted_slot_set
 

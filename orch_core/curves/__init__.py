@@ -1,4 +1,4 @@
-"""The file format of the values that a script has logged. ``orch_core.curves.reader`` is forwarded to the runtime.
+"""Access to the values that a script has logged. The runtime implements the modules ``reader`` and ``file_format``.
 
 All workers log the same values, so each host keeps a complete record of the steps in which its workers took part.
 """

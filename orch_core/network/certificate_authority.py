@@ -29,8 +29,8 @@ ADVICE = (
 _CONTEXT = b"orch job certificate authority 1"  # the "info" input of the key derivation (RFC 5869)
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # the order of the curve P-256
 _SEED_BYTES = 48  # 16 more than a key has, so that the remainder is as good as random (FIPS 186-5, A.2.1)
-_FIRST_DAY = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_NO_LAST_DAY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)  # RFC 5280, 4.1.2.5
+_VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_NO_EXPIRY = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)  # RFC 5280, 4.1.2.5
 
 
 class Identity(NamedTuple):
@@ -85,11 +85,16 @@ def _create(token: str, host: str) -> Identity:
     return Identity(
         sign(authority, ISSUER, authority.public_key(), x509.BasicConstraints(ca=True, path_length=0)),
         own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
-        sign(authority, NAME, own.public_key(), x509.SubjectAlternativeName([x509.DNSName(NAME), *_named(host)])),
+        sign(
+            authority,
+            NAME,
+            own.public_key(),
+            x509.SubjectAlternativeName([x509.DNSName(NAME), *_alternative_names(host)]),
+        ),
     )
 
 
-def _named(host: str) -> "list[x509.GeneralName]":
+def _alternative_names(host: str) -> "list[x509.GeneralName]":
     from cryptography import x509
 
     if not host:
@@ -116,7 +121,7 @@ def sign(
     subject: str,
     key: "ec.EllipticCurvePublicKey",
     extension: "x509.ExtensionType",
-    last_day: datetime.datetime = _NO_LAST_DAY,
+    last_day: datetime.datetime = _NO_EXPIRY,
 ) -> bytes:
     """Return a PEM certificate for `subject` and its public `key`, signed by `authority` and valid until `last_day`.
 
@@ -150,5 +155,5 @@ def sign(
             decipher_only=False,
         )
         builder = builder.add_extension(usage, critical=True)
-    builder = builder.not_valid_before(_FIRST_DAY).not_valid_after(last_day)
+    builder = builder.not_valid_before(_VALID_FROM).not_valid_after(last_day)
     return builder.sign(authority, hashes.SHA256()).public_bytes(Encoding.PEM)

@@ -45,7 +45,7 @@ def endpoints(host: str, port: int) -> Sequence[Endpoint]:
 
 async def look_up(host: str, port: int) -> Sequence[Endpoint]:
     """Resolve a host like :func:`endpoints`, with the same arguments and errors, without blocking the event loop."""
-    if _is_number(host):
+    if _is_ip_address(host):
         return endpoints(host, port)
     return await asyncio.get_running_loop().run_in_executor(None, endpoints, host, port)
 
@@ -87,7 +87,7 @@ def leaves_host(address: str) -> bool:
         ConfigurationError: If the address is malformed.
     """
     host, _ = split(address)
-    if _is_number(host):
+    if _is_ip_address(host):
         return not ipaddress.ip_address(host).is_loopback
     return host not in LOOPBACK_NAMES and not host.endswith(".localhost")
 
@@ -107,7 +107,7 @@ def to_listen_on(host: str) -> str:
     Raises:
         ConfigurationError: If the name is unknown.
     """
-    if _is_number(host) or not leaves_host(joined(host, 0)) or not _is_loopback(endpoints(host, 0)[0]):
+    if _is_ip_address(host) or not leaves_host(joined(host, 0)) or not _is_loopback(endpoints(host, 0)[0]):
         return host
     return "0.0.0.0" if endpoints(host, 0)[0].family == socket.AF_INET else "::"
 
@@ -134,7 +134,7 @@ def own_address(host: str, port: int) -> str:
         return str(sock.getsockname()[0])
 
 
-def stays_here(sock: socket.socket) -> bool:
+def is_local_peer(sock: socket.socket) -> bool:
     """Return whether the peer of the connected socket `sock` is on this host, or False if it has disconnected.
 
     A remote peer cannot fake this, because the kernel drops incoming packets with a local source address.
@@ -146,7 +146,7 @@ def stays_here(sock: socket.socket) -> bool:
     return other[0] == own[0] or _is_loopback(Endpoint(sock.family, other))
 
 
-def _is_number(host: str) -> bool:
+def _is_ip_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:

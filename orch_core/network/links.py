@@ -16,7 +16,7 @@ from orch_core import network
 from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import tls
-from orch_core.network.hosts import Endpoint, endpoints, leaves_host, look_up, stays_here
+from orch_core.network.hosts import Endpoint, endpoints, is_local_peer, leaves_host, look_up
 
 KEEPALIVE_S = 1
 BACKLOG = 4096  # all workers of a job may dial at once; the kernel lowers it to net.core.somaxconn
@@ -91,7 +91,7 @@ async def dial(
     via = network.proxy()
     sock = await (_dial_through(via, address, timeout_s) if via else dial_directly(address, timeout_s))
     connected(sock)
-    if not token or not leaves_host(address) or (spares_host and not via and stays_here(sock)):
+    if not token or not leaves_host(address) or (spares_host and not via and is_local_peer(sock)):
         return sock
     return _tracked(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged
 
@@ -313,7 +313,7 @@ class Server:
             return
         task = loop.create_task(self._serve_connection(sock), name="receive-connection")
         self._tasks.add(task)
-        task.add_done_callback(partial(self._received, sock))
+        task.add_done_callback(partial(self._on_task_done, sock))
 
     async def _serve_connection(self, sock: socket.socket) -> None:
         """Configure an accepted connection, perform the TLS handshake if required, and pass it to `receive`."""
@@ -321,7 +321,7 @@ class Server:
         try:
             caller = sock.getpeername()
             configure(sock)
-            if self._token and not (self._spares_host and await tls.is_plain_from_here(sock)):
+            if self._token and not (self._spares_host and await tls.is_local_plaintext(sock)):
                 sock = _tracked(await tls.seal(sock, self._token, accepted=True))
         except OSError as error:  # the client has disconnected, or does not belong to the job
             logger.info("event=connection-lost caller=%s cause=%r", caller, str(error) or type(error).__name__)
@@ -329,11 +329,11 @@ class Server:
             return
         try:
             await self._receive(sock)
-        except BaseException:  # `_received` only has the socket from before the TLS handshake
+        except BaseException:  # `_on_task_done` only has the socket from before the TLS handshake
             sock.close()
             raise
 
-    def _received(self, sock: socket.socket, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, sock: socket.socket, task: "asyncio.Task[None]") -> None:
         self._tasks.discard(task)
         if task.cancelled():
             sock.close()

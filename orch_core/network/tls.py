@@ -24,11 +24,11 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from orch_core.network.certificate_authority import Identity, identity
-from orch_core.network.hosts import stays_here
+from orch_core.network.hosts import is_local_peer
 
 HANDSHAKE_S = 15.0  # the peer may be overloaded; TCP's keepalives detect one that is gone much sooner
 RECORD = 16 * 1024  # bytes: the most that TLS encrypts at once
-TURN = 64 * RECORD  # bytes after which a call returns, so that the caller can serve its other links
+BYTES_PER_CALL = 64 * RECORD  # bytes after which a call returns, so that the caller can serve its other links
 _HANDSHAKE = b"\x16"  # a record's first byte (RFC 8446, 5.1)
 
 
@@ -66,7 +66,7 @@ class Sealed:
         The rest of the record is already decrypted and invisible to poll(), so read again before waiting. If `size` is
         at least RECORD, nothing is left over; asyncio's transports rely on that.
         """
-        self._ask_kernel()
+        self._raise_pending_error()
         try:
             return self._sock.recv(size)
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
@@ -77,7 +77,7 @@ class Sealed:
 
         See :meth:`recv` about leftover data.
         """
-        self._ask_kernel()
+        self._raise_pending_error()
         return self._read(buffer)
 
     def recvmsg_into(self, buffers: Iterable[memoryview]) -> tuple[int]:
@@ -85,11 +85,11 @@ class Sealed:
 
         Call this until it raises BlockingIOError before waiting for the socket.
         """
-        self._ask_kernel()
+        self._raise_pending_error()
         done = 0
         for buffer in buffers:
             rest = buffer
-            while len(rest) and done < TURN:
+            while len(rest) and done < BYTES_PER_CALL:
                 try:
                     count = self._read(rest)
                 except BlockingIOError:
@@ -102,7 +102,7 @@ class Sealed:
                 rest = rest[count:]
         return (done,)
 
-    def _ask_kernel(self) -> None:
+    def _raise_pending_error(self) -> None:
         """Raise the socket's pending error, if any.
 
         The kernel reports an error only once, and OpenSSL would hide it.
@@ -128,9 +128,9 @@ class Sealed:
         """
         socket.socket.send(self._sock, b"", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
         queue, done = [memoryview(buffer) for buffer in buffers], 0
-        while queue and done < TURN:
+        while queue and done < BYTES_PER_CALL:
             try:
-                count = self._sock.send(_record(queue))
+                count = self._sock.send(_next_record(queue))
             except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
                 if done:
                     return done
@@ -145,7 +145,7 @@ class Sealed:
         return done
 
 
-def _record(buffers: Sequence[memoryview]) -> bytes | memoryview:
+def _next_record(buffers: Sequence[memoryview]) -> bytes | memoryview:
     """Return the next data to send: a large or sole first buffer, or else the buffers joined up to one TLS record."""
     if len(buffers) == 1 or len(buffers[0]) >= RECORD:
         return buffers[0]
@@ -172,29 +172,29 @@ async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.soc
     try:
         context = _context(token, accepted)
         sock.getpeername()  # `wrap_socket` leaks a socket that has been reset
-        sealed = context.wrap_socket(sock, server_side=accepted, do_handshake_on_connect=False)
+        encrypted = context.wrap_socket(sock, server_side=accepted, do_handshake_on_connect=False)
     except BaseException:
         sock.close()
         raise
     try:
         async with asyncio.timeout(HANDSHAKE_S):
-            await _shake_hands(sealed)
+            await _handshake(encrypted)
     except BaseException:
-        sealed.close()
+        encrypted.close()
         raise
-    return cast(socket.socket, Sealed(sealed))
+    return cast(socket.socket, Sealed(encrypted))
 
 
-async def is_plain_from_here(sock: socket.socket) -> bool:
+async def is_local_plaintext(sock: socket.socket) -> bool:
     """Return whether the peer is on this host and does not begin with a TLS handshake. Raises OSError."""
-    if not stays_here(sock):
+    if not is_local_peer(sock):
         return False
     async with asyncio.timeout(HANDSHAKE_S):
         await ready(sock)
     return sock.recv(1, socket.MSG_PEEK) != _HANDSHAKE
 
 
-async def _shake_hands(sock: ssl.SSLSocket) -> None:
+async def _handshake(sock: ssl.SSLSocket) -> None:
     while True:
         try:
             return sock.do_handshake()
@@ -218,27 +218,27 @@ async def ready(sock: socket.socket, *, to_write: bool = False) -> None:
 
 @functools.cache
 def _context(token: str, accepted: bool) -> ssl.SSLContext:
-    known = identity(token)
+    credentials = identity(token)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepted else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_ecdh_curve("prime256v1")
     context.check_hostname = False  # every certificate of this authority belongs to the job
     context.verify_mode = ssl.CERT_REQUIRED
-    context.load_verify_locations(cadata=known.authority.decode())
-    _load(context, known)
+    context.load_verify_locations(cadata=credentials.authority.decode())
+    _load(context, credentials)
     if accepted:
         context.num_tickets = 0
     return context
 
 
-def _load(context: ssl.SSLContext, known: Identity) -> None:
+def _load(context: ssl.SSLContext, credentials: Identity) -> None:
     """Load the certificate and the private key into `context`.
 
     OpenSSL reads them only from paths, and the key must never be written to disk, so both are passed through pipes.
     """
     ends = [os.pipe(), os.pipe()]
     try:
-        for (_, write), text in zip(ends, (known.certificate, known.key), strict=True):
+        for (_, write), text in zip(ends, (credentials.certificate, credentials.key), strict=True):
             os.write(write, text)
     finally:
         for _, write in ends:

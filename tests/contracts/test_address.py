@@ -10,7 +10,7 @@ def test_an_address_that_is_split_is_joined_again(address):
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", ":80", "::1:80", "host:x", "host:65536", "host:-1", "[]:80"])
-def test_what_is_no_address_is_refused_with_an_example(text):
+def test_a_malformed_address_is_refused_with_an_example(text):
     with pytest.raises(ConfigurationError, match="it should look like"):
         split(text)
 

@@ -18,7 +18,7 @@ def job_with_views(workers, count):
             rng.shuffle(members)
         origin = ("w0.1",) if number < 50 else ()
         views.append(View(number, tuple(members), Cause.DEATH, "why", number, float(number), origin=origin))
-        state = state.with_view(views[-1]).told(0.0, "view", f"view {number}: all members", view=number)
+        state = state.with_view(views[-1]).with_event(0.0, "view", f"view {number}: all members", view=number)
     return codec.decode(ClusterState, codec.encode(state)), tuple(views)
 
 

@@ -19,8 +19,8 @@ from orch_core.contracts.codec import MESSAGE_LIMIT, decode, encode, from_json, 
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import JobName, SlotId, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus, Progress, WorkerStatus
 from orch_core.contracts.summary import Summary
+from orch_runtime.messages.status import AgentStatus, Progress, WorkerStatus
 
 KINDS = [ClusterState, WorkerStatus, AgentStatus, Progress, Summary, JobSpec]
 TEXT = st.text(max_size=8)
@@ -57,7 +57,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_what_goes_in_comes_out(kind: type) -> None:
+def test_values_survive_encoding_and_decoding(kind: type) -> None:
     @given(values(kind))
     @settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
     def round_trip(value: Any) -> None:
@@ -75,7 +75,7 @@ def test_what_goes_in_comes_out(kind: type) -> None:
     )
 )
 @settings(max_examples=30, deadline=None)
-def test_no_junk_raises_anything_but_malformed_message(kind: type, junk: Any) -> None:
+def test_invalid_input_raises_only_malformed_message(kind: type, junk: Any) -> None:
     try:
         from_json(kind, junk)
     except MalformedMessage:
@@ -84,7 +84,7 @@ def test_no_junk_raises_anything_but_malformed_message(kind: type, junk: Any) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
-def test_a_damaged_field_is_malformed_and_nothing_else(kind: type) -> None:
+def test_a_damaged_field_raises_only_malformed_message(kind: type) -> None:
     @given(values(kind), st.data())
     @settings(max_examples=20, deadline=None, suppress_health_check=list(HealthCheck))
     def damage(value: Any, data: st.DataObject) -> None:
@@ -100,7 +100,7 @@ def test_a_damaged_field_is_malformed_and_nothing_else(kind: type) -> None:
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_json_of_the_kind_or_malformed(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_malformed_message(data: bytes) -> None:
     with pytest.raises(MalformedMessage):
         decode(JobSpec, data)
 
@@ -132,7 +132,7 @@ def test_nested_errors_name_the_whole_path() -> None:
         from_json(ClusterState, raw)
 
 
-def test_a_place_that_an_earlier_release_has_stored_is_read() -> None:
+def test_a_slot_stored_by_an_earlier_release_is_decoded() -> None:
     stored = {"id": "w1", "worker": "w1.1", "state": "gone", "host": "h", "pid": 7, "address": "h:1", "why": "has left"}
     [place] = from_json(ClusterState, {"job": {"name": "a"}, "started_at": 1, "places": [stored]}).places
     assert (place.why, place.ended) == ("has left", None)
@@ -143,13 +143,13 @@ def test_unknown_fields_are_ignored_so_that_older_readers_live_with_newer_writer
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_what_is_not_finite_becomes_null_so_that_the_output_is_strict_json(number: float) -> None:
+def test_non_finite_numbers_are_encoded_as_null(number: float) -> None:
     written = encode(Progress(means={"loss": number}))
     json.loads(written, parse_constant=pytest.fail)
     assert decode(Progress, written).means == {"loss": None}
 
 
-def test_names_that_are_not_utf_8_arrive_as_they_are_and_the_rest_is_strict_as_ever() -> None:
+def test_non_utf_8_names_are_preserved_in_strict_json() -> None:
     odd = os.fsdecode(b"data/\xff\xc3\xa9.bin")
     job = JobSpec(JobName("a"), args=(odd, "b"))
     assert decode(JobSpec, encode(job)) == job
@@ -168,7 +168,7 @@ def test_an_integer_where_a_float_belongs_is_a_float() -> None:
     assert type(cluster_state.started_at) is float
 
 
-def test_enums_travel_by_value() -> None:
+def test_enums_are_encoded_by_value() -> None:
     view = from_json(View, {"number": 1, "members": [], "cause": "death", "reason": "", "at_step": 0, "at_s": 0})
     assert view.cause is Cause.DEATH
     assert b'"death"' in encode(view)
@@ -184,6 +184,6 @@ def test_a_message_nested_too_deeply_is_refused() -> None:
         decode(JobSpec, "[" * 100_000)
 
 
-def test_what_has_no_json_form_is_a_bug_and_said_so() -> None:
+def test_encoding_an_unsupported_type_raises_type_error() -> None:
     with pytest.raises(TypeError, match="object has no JSON form"):
         encode({"x": object()})

@@ -14,7 +14,7 @@ from orch_core.contracts.event_kinds import EventKind
 
 TREE = Path(__file__).parents[2]
 SOURCES = [*TREE.glob("orch_core/**/*.py"), *TREE.glob("plugins/*/orch_*/**/*.py")]
-KIND_POSITIONS = {"Event": 1, "told": 1}  # these accept any string, so mypy cannot find a misspelt kind
+KIND_POSITIONS = {"Event": 1, "told": 1, "with_event": 1}  # these accept any string, so mypy misses a misspelt kind
 KINDS_OF_3B084459 = """
     agent-restarted arguments-changed assigned checkpoint checkpoint-failed checkpoint-warning code-changed code-missing
     coordinator coordinator-died dashboard device died difference disk-freed disk-full drain ended evict excused exited
@@ -56,11 +56,12 @@ def test_known_and_unknown_kinds_are_decoded_as_plain_strings(kind):
 
 
 def test_no_sender_passes_a_string_as_the_kind():
-    assert literal_kinds('state.told(wall, "deid", text); Event(at=0, kind="veiw")') == ["deid", "veiw"]
+    assert literal_kinds('state.with_event(wall, "deid", text); Event(at=0, kind="veiw")') == ["deid", "veiw"]
     senders = [
         source
         for path in SOURCES
-        if re.search(r"\.told\(|\bEvent\(", source := path.read_text()) and "orch_dashboard_panel" not in path.parts
+        if re.search(r"\.(told|with_event)\(|\bEvent\(", source := path.read_text())
+        and "orch_dashboard_panel" not in path.parts
     ]  # the dashboard's `Event` is another class
     assert len(senders) > 20
     assert [kind for source in senders for kind in literal_kinds(source)] == []
@@ -68,5 +69,5 @@ def test_no_sender_passes_a_string_as_the_kind():
 
 def test_every_kind_is_used_by_code_that_records_events():
     code = [path.read_text() for path in SOURCES]
-    senders = "".join(source for source in code if re.search(r"\.(told|tell)\(|\b(Event|Finding)\(", source))
+    senders = "".join(source for source in code if re.search(r"\.(with_event|tell)\(|\b(Event|Finding)\(", source))
     assert {kind for kind in EventKind if not re.search(rf"EventKind\.{kind.name}\b", senders)} == set()

@@ -11,6 +11,6 @@ def test_steps_are_sorted_and_joined():
 
 
 @pytest.mark.parametrize("text", ["-3", "5-", "9-3", "1.5", "x", "1-2-3", "٣"])
-def test_other_text_is_refused(text):
+def test_a_malformed_list_of_steps_is_refused(text):
     with pytest.raises(ValueError, match="7,248-300"):
         parse_steps(text)

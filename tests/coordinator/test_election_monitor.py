@@ -31,7 +31,7 @@ def test_it_is_silent_while_others_are_refused() -> None:
     assert obstacle(replace(VOTES, refused=(C2,)), Path("folder")) == ""
 
 
-def test_what_lasts_is_said_once_and_its_end_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_ongoing_condition_and_its_end_are_each_logged_once(capsys: pytest.CaptureFixture[str]) -> None:
     obstacles = Obstacles(Path("folder"))
     obstacles.look(WAITS, 10.0)
     obstacles.look(VOTES, 10.1)

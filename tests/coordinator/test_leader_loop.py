@@ -16,11 +16,11 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Pa
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, Progress
 from orch_runtime.coordinator import leader_loop
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
+from orch_runtime.messages.status import AgentStatus, Phase, ProcessReport, ProcessState, Progress
 from orch_runtime.protocol.leader import leader_state
 from orch_runtime.protocol.leader import next_cluster_state as cluster
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, Observed

@@ -21,8 +21,8 @@ from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import OrchError, Unreachable
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
-from orch_core.contracts.status import Phase
 from orch_runtime.coordinator import main as main_module
+from orch_runtime.messages.status import Phase
 from orch_runtime.rpc import client
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.status_types import StatusJson

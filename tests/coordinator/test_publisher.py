@@ -7,8 +7,8 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import JobName, Step, Term
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Progress, WorkerProgress
 from orch_runtime.coordinator.publisher import Audience, Publisher, for_workers
+from orch_runtime.messages.status import Progress, WorkerProgress
 from orch_runtime.rpc.wire import Update
 
 
@@ -114,7 +114,7 @@ def test_a_large_job_sends_no_row_for_each_worker_to_all_while_nothing_happens()
             Audience.HOST: (5, 0),
             Audience.USER: (5, 1024),
         }
-        board.put(replace(state, revision=3).told(0.0, "note", "a minor change"))
+        board.put(replace(state, revision=3).with_event(0.0, "note", "a minor change"))
         assert (await anext(streams[Audience.HOST])).revision == 3
         waits = asyncio.ensure_future(anext(streams[Audience.WORKER]))
         await asyncio.sleep(0)

@@ -11,10 +11,10 @@ import pytest
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.ids import AgentId, WorkerId
-from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState
 from orch_core.network.calls import aio_channel
 from orch_core.network.certificate_authority import NAME, identity
 from orch_runtime.coordinator import service
+from orch_runtime.messages.status import AgentStatus, Phase, ProcessReport, ProcessState
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc

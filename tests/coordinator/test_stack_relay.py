@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.stack_messages import Frame, HostStacks, ProcessStacks
-from orch_core.contracts.status import Progress
 from orch_runtime.coordinator import stack_relay
 from orch_runtime.frontend.output import stack_report
+from orch_runtime.messages.stacks import Frame, HostStacks, ProcessStacks
+from orch_runtime.messages.status import Progress
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.stack_transfer import fetch_stacks, send_stacks
 from orch_testing.polling import await_until

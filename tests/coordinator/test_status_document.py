@@ -8,8 +8,8 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Incarn
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, JobName, Shard, SlotId, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec, JobStatus
-from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
 from orch_runtime.coordinator.status_document import EVENTS_SHOWN, status_json
+from orch_runtime.messages.status import AgentProgress, Progress, WorkerProgress
 
 NOW = 100.0
 W0 = WorkerId("w0.1")
@@ -72,7 +72,7 @@ def test_the_newest_checkpoint_has_a_step_and_an_age() -> None:
     told = {"name": "1a28fd39f93-step-000000030-3", "step": 30, "age_s": None}
     assert status_json(JOB, 7, LEADER, resumed, PROGRESS, NOW)["checkpoint"] == told
     newer = replace(resumed, checkpoints=(*resumed.checkpoints, "1a28fd39fff-step-000000050-1"))
-    newer = newer.told(NOW - 12, "checkpoint", "").told(NOW - 3, "view", "")
+    newer = newer.with_event(NOW - 12, "checkpoint", "").with_event(NOW - 3, "view", "")
     told = status_json(JOB, 7, LEADER, newer, PROGRESS, NOW)["checkpoint"]
     assert (told["step"], told["age_s"]) == (50, 12)
 

@@ -12,19 +12,19 @@ UNKNOWN = "no-such-host.invalid"
 
 
 @pytest.mark.parametrize("host", ["127.9.9.9", "::1", "localhost", "ip6-localhost", "a.localhost"])
-def test_what_is_sent_to_loopback_stays_on_the_host(host):
+def test_loopback_addresses_count_as_local(host):
     assert not leaves_host(joined(host, 7))
 
 
 @pytest.mark.parametrize(
     "host", ["10.0.0.5", "0.0.0.0", "::", "fd00::1", "box", "localhost.example.com", "ip6-gateway", "127.0.0.1.example"]
 )
-def test_every_other_text_may_mean_another_host(host):
+def test_non_loopback_addresses_count_as_remote(host):
     assert leaves_host(joined(host, 7))
 
 
 @pytest.mark.parametrize("host", [UNKNOWN, f"{'x' * 64}.invalid"])
-def test_a_host_that_nobody_knows_is_named(host):
+def test_the_error_for_an_unknown_host_names_the_host(host):
     for ask in (
         lambda: endpoints(host, 7),
         lambda: asyncio.run(look_up(host, 7)),
@@ -34,7 +34,7 @@ def test_a_host_that_nobody_knows_is_named(host):
             ask()
 
 
-def test_numbers_are_taken_as_they_are_and_names_are_looked_up():
+def test_ip_addresses_are_used_directly_and_names_are_resolved():
     assert asyncio.run(look_up("10.0.0.5", 7)) == [(socket.AF_INET, ("10.0.0.5", 7))]
     assert asyncio.run(look_up("fd00::1", 7)) == [(socket.AF_INET6, ("fd00::1", 7, 0, 0))]
     assert {endpoint.address[:2] for endpoint in asyncio.run(look_up("localhost", 7))} <= {("127.0.0.1", 7), ("::1", 7)}
@@ -67,7 +67,7 @@ def test_a_host_whose_own_name_is_a_loopback_address_listens_where_others_look_f
 
 
 @pytest.mark.usefixtures("debian")
-def test_a_host_has_its_own_address_on_the_way_to_another_one():
+def test_own_address_is_the_local_end_of_the_route():
     """In a coordinator's own host that is the coordinator's address."""
     for host in ("box", "localhost", "127.0.0.1", "::1"):
         assert own_address(host, 7) == host

@@ -39,7 +39,7 @@ class Reluctant(socket.socket):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "localhost"])
-def test_who_dials_reaches_who_listens(host):
+def test_dial_connects_to_a_listening_server(host):
     async def scenario() -> None:
         received = asyncio.get_running_loop().create_future()
 
@@ -62,7 +62,7 @@ def test_who_dials_reaches_who_listens(host):
     asyncio.run(scenario())
 
 
-def test_a_thread_gets_a_socket_that_waits():
+def test_dialling_from_a_thread_returns_a_blocking_socket():
     with links.listen("127.0.0.1") as listener, links.dial_and_wait(address(listener), HANG_S) as ours:
         assert ours.gettimeout() is None
         assert ours.getpeername() == listener.getsockname()
@@ -80,7 +80,7 @@ def test_a_names_addresses_are_tried_in_turn(monkeypatch):
             links.dial_and_wait(f"somebody:{port}", HANG_S)
 
 
-def test_who_does_not_answer_is_given_up_in_time(monkeypatch):
+def test_dialling_an_unresponsive_peer_times_out(monkeypatch):
     async def scenario() -> None:
         loop, dialled = asyncio.get_running_loop(), []
 
@@ -96,7 +96,7 @@ def test_who_does_not_answer_is_given_up_in_time(monkeypatch):
     asyncio.run(scenario())
 
 
-def test_a_reserved_port_is_its_owners_between_two_lives():
+def test_a_port_stays_reserved_while_its_server_restarts():
     with links.reserve("127.0.0.1:0") as reserved:
         where = address(reserved)
         with pytest.raises(OSError, match="in use"):
@@ -111,7 +111,7 @@ def test_a_reserved_port_is_its_owners_between_two_lives():
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_a_server_that_closes_keeps_no_connection_however_new_it_is(turns):
+def test_closing_a_server_closes_just_accepted_connections(turns):
     async def scenario() -> None:
         listener = links.listen("127.0.0.1")
         server = links.Server(listener, keeps, raises)
@@ -152,7 +152,7 @@ def test_an_error_at_accept_does_not_end_accepting(monkeypatch):
     asyncio.run(scenario())
 
 
-def test_an_error_in_one_connection_is_told_and_ends_no_other():
+def test_an_error_in_one_connection_is_reported_and_spares_the_others():
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         failed, received = loop.create_future(), loop.create_future()

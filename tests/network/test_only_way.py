@@ -52,7 +52,7 @@ def opened(source: str) -> Iterator[str]:
 
 
 @pytest.mark.slow
-def test_nobody_else_opens_a_connection():
+def test_only_the_network_package_opens_connections():
     found = {str(path.relative_to(ROOT)): set(opened(path.read_text())) for path in SOURCES}
     elsewhere = {path: ways for path, ways in found.items() if ways and not path.startswith("orch_core/network/")}
     assert elsewhere == STRANGERS, "use orch_core.network"
@@ -71,5 +71,5 @@ def test_nobody_else_opens_a_connection():
         "server.add_insecure_port(address)",
     ],
 )
-def test_each_way_to_open_one_is_seen(source):
+def test_every_way_to_open_a_connection_is_detected(source):
     assert list(opened(source))

@@ -80,7 +80,7 @@ def advance(queue: list[memoryview], count: int) -> None:
     [[48, 20], [48, 5 << 20], [48, 1, 16_336, 16_384, 7, 100_000], [3] * 9_000],
     ids=["small", "large", "mixed", "many"],
 )
-def test_what_is_gathered_arrives_scattered_however_little_room_there_is(pair, sizes):
+def test_scatter_gather_io_works_with_small_socket_buffers(pair, sizes):
     sender, receiver = pair
     sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # the kernel takes its least
     data = os.urandom(sum(sizes))
@@ -95,7 +95,7 @@ def test_what_is_gathered_arrives_scattered_however_little_room_there_is(pair, s
     assert full or len(data) < 100_000
 
 
-def test_more_may_be_added_behind_what_there_was_no_room_for(pair):
+def test_a_blocked_send_can_be_retried_with_more_data(pair):
     sender, receiver = pair
     sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
     data = os.urandom(1 << 20)
@@ -108,7 +108,7 @@ def test_more_may_be_added_behind_what_there_was_no_room_for(pair):
     assert target == data
 
 
-def test_nothing_to_read_is_what_it_is_on_a_socket(pair):
+def test_reading_without_data_behaves_as_on_a_plain_socket(pair):
     sender, receiver = pair
     for read in (
         lambda: receiver.recv(1),
@@ -122,7 +122,7 @@ def test_nothing_to_read_is_what_it_is_on_a_socket(pair):
     assert receiver.recvmsg_into([memoryview(bytearray(9))]) == (2,), "what is decrypted is not waited for"
 
 
-def test_a_closed_end_is_an_end_and_not_an_error(tcp_pair):
+def test_a_closed_connection_reads_as_end_of_file(tcp_pair):
     """This holds even for an end that never reads, because no session tickets are left unread in it."""
     sender, receiver = tcp_pair
     sender.sendall(b"last words")
@@ -162,7 +162,7 @@ def test_what_has_arrived_before_a_shutdown_is_still_decrypted(tcp_pair):
     assert (receiver.recv(100), receiver.recv(100)) == (b"readable", b"")
 
 
-def test_streams_get_all_of_it_although_poll_sees_only_what_is_encrypted(tcp_pair):
+def test_streams_receive_decrypted_data_that_poll_cannot_see(tcp_pair):
     async def scenario() -> None:
         reader, writer = await links.streams(receiver, unanswered_ms=1000)
         try:
@@ -230,14 +230,14 @@ async def says(address: str, token: str, *, spares_host: bool = False) -> None:
             assert await loop.sock_recv(sock, 1) == b""
 
 
-def test_who_has_the_token_gets_in_and_nobody_listens():
+def test_a_client_with_the_token_gets_an_encrypted_connection():
     async def scenario(address: str, _: list[bytes]) -> None:
         await says(address, TOKEN)
 
     assert serving(scenario, spares_host=False) == [b"hello"]
 
 
-def test_a_plain_connection_gets_in_within_a_host_only_where_that_is_wanted():
+def test_local_plaintext_is_accepted_only_if_enabled():
     async def scenario(address: str, _: list[bytes]) -> None:
         await says(address, "")
         await says(address, TOKEN)
@@ -258,7 +258,7 @@ def expired() -> Identity:
 
 
 @pytest.mark.parametrize("stranger", ["plain", "nameless", "another job", "expired"])
-def test_nobody_else_gets_in(stranger):
+def test_a_server_rejects_clients_without_a_valid_certificate(stranger):
     async def scenario(address: str, _: list[bytes]) -> None:
         if stranger == "plain":
             await says(address, "")
@@ -280,7 +280,7 @@ def test_nobody_else_gets_in(stranger):
     assert serving(scenario, spares_host=False) == []
 
 
-def test_who_dials_talks_to_nobody_else_either():
+def test_a_client_rejects_servers_without_a_valid_certificate():
     async def scenario(address: str, _: list[bytes]) -> None:
         with pytest.raises(ssl.SSLError, match="certificate verify failed"):
             await links.dial(address, HANG_S, ANOTHER)

@@ -10,9 +10,9 @@ from orch_core.contracts.device_messages import DeviceReport, DeviceState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.status import AgentStatus, Offer, Progress
 from orch_runtime.coordinator.status_document import status_json
 from orch_runtime.frontend.output.status_text import render
+from orch_runtime.messages.status import AgentStatus, Offer, Progress
 from orch_runtime.protocol.agent.device_pool import DevicePool
 from orch_runtime.protocol.leader import bad_hosts, slot_assignment
 from orch_runtime.protocol.leader.bad_hosts import MEMORY_S, MISSED_S, Capacity, Verdict
@@ -137,7 +137,7 @@ def without_a_host_for_main(state_of_w1):
 def test_a_job_that_has_not_begun_tries_its_failing_main_worker_on_a_host_that_it_has():
     job, observed = without_a_host_for_main(IncarnationState.READY)
     state, _ = slot_assignment.assign(job.state, observed, job.now, job.now)
-    assert state.sends_away("w1.1")
+    assert state.must_leave("w1.1")
     gone = tuple(replace(slot, state=IncarnationState.GONE) for slot in state.places)
     state, _ = slot_assignment.assign(replace(state, places=gone), observed, job.now, job.now)
     assert state.assignment_of["w0"] == Assignment("w0", "b", 2)

@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMem
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import checkpoint_schedule
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 

@@ -11,7 +11,7 @@ from orch_core.contracts.code_update import Hold, UpdateStage
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.rollback import Rollback
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader.code_updates import advance, due_at
 from orch_runtime.protocol.leader.next_cluster_state import Observed, command, hear
 from tests.simulator import Simulation

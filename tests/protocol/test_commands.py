@@ -58,8 +58,8 @@ def test_scaled_up_the_lowest_empty_places_are_wanted():
 def test_who_was_told_to_leave_leaves_even_if_its_place_is_wanted_again():
     cluster_state = scaled(job("w0.1", "w1.1"), 1, 2)
     assert cluster_state.wanted_slots == ("w0", "w1")
-    assert cluster_state.sends_away("w1.1")
-    assert not cluster_state.sends_away("w1.2")
+    assert cluster_state.must_leave("w1.1")
+    assert not cluster_state.must_leave("w1.2")
 
 
 def test_a_drained_place_stays_empty_until_more_workers_are_wanted():

@@ -10,9 +10,9 @@ from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.dashboard_messages import DashboardPlacement, DashboardStatus
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.status import AgentStatus
 from orch_runtime.coordinator.publisher import for_workers
 from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.leader.dashboard_placement import choose
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 

@@ -8,7 +8,7 @@ import pytest
 from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, OutOfService
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
-from orch_core.contracts.status import AgentProgress, AgentStatus, Offer, Phase, WorkerStatus
+from orch_runtime.messages.status import AgentProgress, AgentStatus, Offer, Phase, WorkerStatus
 from orch_runtime.protocol.agent import device_pool
 from orch_runtime.protocol.agent.device_pool import DevicePool, free_device_for_main, reduced
 from orch_runtime.protocol.agent.fleet_size import with_lost_room

@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Assignment, Finished
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Offer, Phase, WorkerStatus
+from orch_runtime.messages.status import Offer, Phase, WorkerStatus
 from orch_runtime.protocol.leader.device_faults import MAIN_PATIENCE_S
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import command, decide

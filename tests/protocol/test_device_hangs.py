@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.leader.device_hangs import Outcome
 from orch_runtime.protocol.leader.hang_detector import STACKS_S
 from orch_runtime.protocol.worker.stall_clock import Sample, Stall, StallClock

@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Failure, IncarnationState
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.rollback import Comparisons, StateDifference
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.agent.device_pool import FAULTS, DevicePool
 from orch_runtime.protocol.leader.differences import REPORTS_S
 from tests.protocol.test_next_cluster_state import A, B, C, done, running

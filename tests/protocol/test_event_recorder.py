@@ -7,7 +7,9 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.host_messages import SilentHost
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import (
+from orch_runtime.coordinator.publisher import for_workers
+from orch_runtime.history.grouping import group
+from orch_runtime.messages.status import (
     AgentStatus,
     Offer,
     Phase,
@@ -17,8 +19,6 @@ from orch_core.contracts.status import (
     WorkerProgress,
     WorkerStatus,
 )
-from orch_runtime.coordinator.publisher import for_workers
-from orch_runtime.history.grouping import group
 from orch_runtime.protocol.leader import log_recovery, views
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
@@ -113,7 +113,7 @@ def test_a_death_gets_its_cause_from_an_agent_that_reports_after_the_removal():
 
 @pytest.mark.parametrize(("made", "pauses"), [(550, []), (100, [500.0])])
 def test_slightly_slower_steps_without_a_leader_are_no_pause(made, pauses):
-    state = ClusterState(JobSpec("job"), 0.0, reached_at=1.0).told(600.0, "leader", "")
+    state = ClusterState(JobSpec("job"), 0.0, reached_at=1.0).with_event(600.0, "leader", "")
     recorder = EventRecorder(state)
     for wall, step in ((600.5, made - 1), (601.0, made)):
         row = WorkerProgress("w0.1", 1, "", "member", (), step)
@@ -156,7 +156,7 @@ def test_a_pause_that_outlasts_two_leaders_is_measured_from_the_last_step(step, 
     status = WorkerStatus("w0.1", 1, 1, "", "", Phase.TRAINING, steps_per_s=1.0)
     heard = replace(state, reached=step, reached_at=50.0)
     state = EventRecorder(state).record(state, heard, Observed({"w0.1": hear(None, status, 50.0)}), 50.0, 50.0)
-    state = state.told(55.0, "leader", "")
+    state = state.with_event(55.0, "leader", "")
     recorder = EventRecorder(state)
     for wall, count in ((56.0, step), (70.0, step + 1)):
         row = WorkerProgress("w0.1", 1, "", "member", (), count)
@@ -173,7 +173,7 @@ def test_the_step_that_ends_a_pause_keeps_its_time():
 
 
 def test_an_early_pause_does_not_count_into_the_usual_step_that_is_subtracted_from_it():
-    state = ClusterState(JobSpec("job"), 0.0, reached=3, reached_at=10.0).told(20.0, "slow", "")
+    state = ClusterState(JobSpec("job"), 0.0, reached=3, reached_at=10.0).with_event(20.0, "slow", "")
     recorder = EventRecorder(state)
     for wall, step, speed in ((10.0, 3, 10.0), (25.0, 4, 0.2)):
         row = WorkerProgress("w0.1", 1, "", "member", (), step)
@@ -182,7 +182,9 @@ def test_an_early_pause_does_not_count_into_the_usual_step_that_is_subtracted_fr
 
 
 def test_silent_hosts_survive_the_loss_of_the_log():
-    known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
+    known = replace(
+        Job(1).state.with_event(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1
+    )
     copies = [known, for_workers(replace(known, revision=2))]
     recalled = log_recovery.recall(ClusterState(known.job, 0.0), copies, Observed(), 2.0, "new")
     assert recalled.silent_hosts == known.silent_hosts

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import AgentId, Step, ViewNumber, WorkerId
-from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import (
     SILENCE_S,
     STALL_S,

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts.ids import Shard, Step
-from orch_core.contracts.status import Phase, ProcessState, WorkerStatus
+from orch_runtime.messages.status import Phase, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import PAUSE_S, SILENCE_S, STALL_S, UNHEARD_S, Observed, is_stale
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S
 from orch_runtime.protocol.leader.leader_state import LeaderState

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_core.contracts.launch import AgentState
-from orch_core.contracts.status import AgentProgress
+from orch_runtime.messages.status import AgentProgress
 from orch_runtime.protocol.agent.fleet_size import (
     ARRIVE_S,
     IDLE_S,

@@ -2,7 +2,7 @@
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.leader import full_disks
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 

@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
+from orch_runtime.messages.status import Note, Phase, ProcessState, Stacks
 from orch_runtime.protocol.leader import hang_detector
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S

@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Finished, Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.job_summary import exit_code, summarize, summary_json
 
 SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from orch_core.contracts.cluster_state import IncarnationState, Slot
 from orch_core.contracts.cursor import Cursor, ExchangeKind
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import device_faults, mixed_hardware, next_cluster_state
 from orch_runtime.protocol.worker.hello_exchange import Introduction, disagreement
 from orch_runtime.protocol.worker.lineage import Lineage, Stamp, copy_routes, source_of

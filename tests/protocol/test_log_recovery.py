@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader import log_recovery
 from orch_runtime.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
 from orch_runtime.protocol.leader.next_cluster_state import (

@@ -8,7 +8,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, CoordinatorId, Shard, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
-from orch_core.contracts.status import AgentStatus, Note, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Note, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import GREET_S, SILENCE_S, STALL_S
 from orch_runtime.protocol.leader.next_cluster_state import (
     EXCHANGE_S,
@@ -175,7 +175,7 @@ def test_a_job_begins_in_place_of_an_earlier_one_only_if_nobody_can_have_anythin
 )
 def test_a_job_that_has_ended_goes_on_in_a_new_run_if_somebody_wants_that(status, spec, goes_on):
     job = running(A, B)
-    ended = replace(job.cluster_state, status=status).told(2000.0, "ended", "")
+    ended = replace(job.cluster_state, status=status).with_event(2000.0, "ended", "")
     assert next_run(ended, JobSpec("job", **spec), 1999.0) is None, "this coordinator has seen the end, and goes too"
     new = next_run(ended, JobSpec("job", **spec), 2001.0)
     assert (new is not None) is goes_on

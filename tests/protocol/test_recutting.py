@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, IncarnationState, Slot, Training, View, ViewMember
 from orch_core.contracts.cursor import Fallback, Resharding, parse_reshardings, shown, with_resharding
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader.next_cluster_state import Observed, command, hear, initial_cluster_state
 from orch_runtime.protocol.leader.recutting import STRANDED, end_if_stranded, even_shards, fall_back, recut
 from orch_runtime.protocol.sharding.shard_assignment import Position

@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View, ViewMember
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd

@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus, Offer, Phase, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Offer, Phase, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed
 from orch_runtime.protocol.leader.slot_assignment import (
     LOST_S,

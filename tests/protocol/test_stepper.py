@@ -12,8 +12,8 @@ from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.stepper import (
-    APPROACH_S,
-    FORMING_US,
+    CATCH_UP_GRACE_S,
+    VIEW_FORMATION_US,
     ApplyBeside,
     End,
     EnterView,
@@ -60,7 +60,7 @@ def steps():
     return made
 
 
-def compute(steps, *shards, us=FORMING_US):
+def compute(steps, *shards, us=VIEW_FORMATION_US):
     for shard in shards:
         assert steps.next(0.0) == Pass(Shard(shard))
         steps.passed(Shard(shard), us)
@@ -108,7 +108,7 @@ class TestAStep:
 
 class TestAlone:
     @pytest.mark.parametrize("entrance", [True, False])
-    def test_who_has_to_end_goes_on_until_its_state_can_be_saved(self, steps, entrance):
+    def test_an_exiting_worker_continues_until_its_state_can_be_saved(self, steps, entrance):
         steps.begin(entrance=False, may_end=False)
         steps.enter(learns=False)  # an evaluation
         steps.offer(replace(plan({ME: steps.close()}, 2), alone=True))
@@ -123,25 +123,25 @@ class TestAlone:
 
 class TestWhileAViewForms:
     def test_the_passes_run_that_the_hello_promises_and_no_other(self, steps):
-        steps.passed(Shard(0), FORMING_US // 3)
-        steps.passed(Shard(0), FORMING_US // 3)
+        steps.passed(Shard(0), VIEW_FORMATION_US // 3)
+        steps.passed(Shard(0), VIEW_FORMATION_US // 3)
         assert steps.next(0.0) == Pass(Shard(1))
         said = steps.close()
         assert (said.computing, said.promised) == (1, (2, 3, 4))
-        steps.passed(Shard(1), FORMING_US // 3)
-        compute(steps, 2, 3, 4, us=FORMING_US // 3)
+        steps.passed(Shard(1), VIEW_FORMATION_US // 3)
+        compute(steps, 2, 3, 4, us=VIEW_FORMATION_US // 3)
         assert steps.next(0.0) == Wait()
 
     def test_a_long_pass_is_promised_too_and_no_second_one(self, steps):
-        compute(steps, 0, 1, us=100 * FORMING_US)
+        compute(steps, 0, 1, us=100 * VIEW_FORMATION_US)
         steps.next(0.0)
         assert steps.close().promised == (3,)
 
     def test_what_is_left_of_a_promise_is_in_the_next_hello_and_nothing_else(self, steps):
-        compute(steps, 0, 1, us=FORMING_US // 2)
+        compute(steps, 0, 1, us=VIEW_FORMATION_US // 2)
         steps.next(0.0)
         steps.close()
-        steps.passed(Shard(2), FORMING_US // 2)
+        steps.passed(Shard(2), VIEW_FORMATION_US // 2)
         assert steps.next(0.0) == Pass(Shard(3))
         said = steps.close()
         assert (said.partials, said.computing, said.promised) == (((0, 1), (2,)), 3, (4,))
@@ -167,7 +167,7 @@ class TestWhileAViewForms:
 
 
 class TestAView:
-    def test_is_held_once_everybody_behind_is_fed(self):
+    def test_is_ready_once_lagging_members_have_been_sent_their_data(self):
         steps = Stepper(SHARDS)
         steps.go_on_from(Step(4), stateful=False, over="")
         steps.last_step.ended_in = 7
@@ -178,7 +178,7 @@ class TestAView:
         assert steps.view.ready_in == 1
         assert steps.next(0.0) == Open(Step(4))
 
-    def test_feeds_who_is_one_step_behind_in_its_inner_loop(self):
+    def test_updates_a_member_that_is_one_step_behind_in_its_inner_loop(self):
         steps = Stepper(SHARDS)
         steps.go_on_from(Step(4), stateful=False, over="")
         enter(steps, {OTHER: Position(Step(4), keeps=True)})
@@ -216,7 +216,7 @@ class TestAView:
         enter(steps, number=2)
         assert steps.position.summed_in == 0
 
-    def test_gives_a_state_to_who_has_none(self):
+    def test_transfers_the_state_to_a_member_without_state(self):
         steps = Stepper(SHARDS)
         enter(steps, {OTHER: Position(Step(3))})
         assert steps.next(0.0) == Take(Step(4), 1)
@@ -238,7 +238,7 @@ class TestAView:
         steps.requests.stop = True
         assert steps.next(0.0) == Open(Step(5))
 
-    def test_in_which_strategy_state_is_lost_says_whose(self):
+    def test_lists_the_shards_whose_strategy_state_is_lost(self):
         steps = Stepper(SHARDS)
         steps.go_on_from(Step(4), stateful=True, over="")
         steps.offer(plan({ME: steps.position}))
@@ -247,7 +247,7 @@ class TestAView:
         steps.offer(plan({ME: steps.close()}, 2))
         assert steps.next(0.0).lost == ()
 
-    def test_whose_link_broke_in_the_scripts_hands_is_over_before_the_keeper_knows(self, steps):
+    def test_ends_as_soon_as_the_script_thread_finds_a_broken_link(self, steps):
         assert steps.lose()
         assert not steps.lose()
         assert steps.next(0.0) == Wait()
@@ -279,7 +279,7 @@ class TestAJoiner:
         self.follow(joiner, 5)
         assert joiner.position == Position(Step(5), shards=8, applied_shards=8)
 
-    def test_says_what_it_has_received_and_takes_no_plan_before_that_is_applied(self, joiner):
+    def test_reports_received_steps_and_applies_them_before_adopting_a_plan(self, joiner):
         for step in (4, 5):
             joiner.arrive_results(Step(step), "results")
         said = joiner.close()
@@ -288,7 +288,7 @@ class TestAJoiner:
         joiner.offer(plan({ME: said, OTHER: Position(Step(5))}))
         assert joiner.next(0.0) == Open(Step(4), "results")
 
-    def test_is_level_when_it_has_applied_a_step_and_nothing_is_on_its_way(self, joiner):
+    def test_has_caught_up_after_applying_a_step_with_nothing_in_transit(self, joiner):
         assert not joiner.level
         joiner.expect(Step(5))
         self.follow(joiner, 4, first=True)
@@ -311,10 +311,10 @@ class TestAJoiner:
     def test_may_have_one_step_on_its_way_after_a_while_and_no_more(self, joiner, behind):
         joiner.expect(Step(4 + behind))
         self.follow(joiner, 4, first=True)
-        joiner.next(APPROACH_S)
+        joiner.next(CATCH_UP_GRACE_S)
         assert joiner.level is (behind == 1)
 
-    def test_waits_for_the_end_when_it_is_through(self, joiner):
+    def test_waits_for_the_end_of_the_job_after_its_last_step(self, joiner):
         joiner.leave_loops("steps")
         assert joiner.next(0.0) == Wait()
         joiner.end_committed()

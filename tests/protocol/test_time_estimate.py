@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Training, View
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.time_estimate import remaining_s
 
 SPEC = JobSpec(name="job")

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Offer
 from orch_runtime.agent.report.reporter import ExitRecord, Reporter, first_failure
+from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.agent import worker_restarts
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S

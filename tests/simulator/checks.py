@@ -11,7 +11,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Inc
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.rollback import Rollback
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.checkpoint.names import is_beyond
 from orch_runtime.protocol.leader.recutting import STRANDED
 from orch_runtime.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
@@ -157,14 +157,14 @@ class Checks:
         others = [self.simulation.workers[w] for w in after.workers]
         fair = fair or any(not other.alive for other in others)  # dead, and not reported yet
         # Where training begins anew, who is heard and has no state goes rather than one that may have the last state.
-        fair = fair or (old.begins_anew and any(self.simulation.was_faulty(other.host) for other in others))
+        fair = fair or (old.is_starting_over and any(self.simulation.was_faulty(other.host) for other in others))
         hold(fair, f"nobody is blamed without a reason, and {worker} was: {after.reason}")
 
     def _keeps(self, old: ClusterState, before: View, after: View) -> None:
         formed = set(old.formed_members)
         if formed & set(after.workers):
             back = formed & set(after.workers) - set(before.workers)
-            hold(not after.fresh or bool(back) or old.begins_anew, "a view with a formed member is not fresh")
+            hold(not after.fresh or bool(back) or old.is_starting_over, "a view with a formed member is not fresh")
             return
         living = [w for w in formed if w in before.workers and self._takes_part(self.simulation.workers[w])]
         hold(not living, f"view {after.number} keeps none of the formed {sorted(formed)}, and {living} live")
@@ -237,7 +237,7 @@ class Checks:
         if plan.view.fresh and not any(member.returns or member.has_caught_up for member in members):
             self._remembers(plan)
         cluster_state = self.simulation.register.cluster_state
-        anew = plan.view.fresh or (cluster_state is not None and cluster_state.loses_steps)
+        anew = plan.view.fresh or (cluster_state is not None and cluster_state.may_have_lost_steps)
         self.outlived = self.outlived or anew
         if anew and number == max(self.plans):  # one that slept may open an old view, and goes at once
             course = self.simulation.course

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Term, WorkerId
-from orch_core.contracts.status import WorkerStatus
+from orch_runtime.messages.status import WorkerStatus
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import LeaderState
 from orch_runtime.protocol.leader.log_recovery import knows, mark

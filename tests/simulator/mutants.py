@@ -318,7 +318,7 @@ unheard-parted-from-who-came-back: after a leaving worker returns, no member is 
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.view_plan.stand: for w in late if w in rest) => for w in ())
 drained-place-filled: a drained slot stays empty
-    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.wanted_slot_set
+    leader.next_cluster_state.ClusterState.must_leave: slot_and_incarnation(worker)[0] not in self.wanted_slot_set
         => False
     leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
@@ -544,7 +544,7 @@ backlog-hides-shards: a joiner's hello has the shard count that follows from the
 plan-ignores-fallback: a view's plan has the shard count to which a member falls back
     worker.view_plan._shards_of: if position.fallback is None else position.fallback.shards =>
 computes-with-own-shards: a member whose shard count is not the plan's falls back too
-    worker.stepper.Stepper._has_other_shards: is_there and => is_there and self.fallback is not None and
+    worker.stepper.Stepper._has_other_shards: is_at_plan_step and => is_at_plan_step and self.fallback is not None and
 computes-after-fallback: a member that has fallen back computes nothing more
     worker.stepper.Stepper._next_in_view: or self.fallback is not None =>
 fallback-leaves-untold: a member that has run out of memory stays until the others have its hello

@@ -14,8 +14,8 @@ from orch_core.contracts.consensus import ConsensusStatus, ReplicaMembership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_core.contracts.status import AgentStatus
 from orch_runtime.coordinator.consensus_membership import ConsensusMembership
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.agent import coordinator_restarts, quorum_recovery
 from orch_runtime.protocol.leader import fleet_placement
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear

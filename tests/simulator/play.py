@@ -15,7 +15,7 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.cursor import ExchangeKind
 from orch_core.contracts.ids import WorkerId
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.coordinator import Coordinator
 from tests.simulator.simulation import Simulation

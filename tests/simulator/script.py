@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.worker import stepper
 from orch_runtime.protocol.worker.lineage import copy_routes, source_of
 from orch_runtime.protocol.worker.optimizer_ownership import OptimizerOwnership

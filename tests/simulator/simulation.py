@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Offer
+from orch_runtime.messages.status import Offer
 from tests.simulator.agent import Agent
 from tests.simulator.bits import Bits
 from tests.simulator.checks import Checks

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember
 from orch_core.contracts.ids import GlobalStep, SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.rollback import Comparisons
-from orch_core.contracts.status import Phase, WorkerStatus
 from orch_runtime.coordinator.publisher import for_workers
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.worker import leaderless

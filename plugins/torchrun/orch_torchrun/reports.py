@@ -82,7 +82,7 @@ class StartEvidence:
     is_complete: bool = False  # the optimizer has no state, and the weights were compared with every earlier step's
 
 
-class Wish(IntEnum):
+class SaveVote(IntEnum):
     """A rank's vote on what all ranks do between two steps. The highest vote wins."""
 
     TRAIN = 0

@@ -7,12 +7,12 @@ from itertools import count
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import AgentId, JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_core.contracts.status import AgentStatus, Offer
+from orch_runtime.messages.status import AgentStatus, Offer
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.leader import commands, generations
-from orch_torchrun.reports import Exit, HostReport, RankReport, SaveReport, StartEvidence, Wish
+from orch_torchrun.reports import Exit, HostReport, RankReport, SaveReport, SaveVote, StartEvidence
 from orch_torchrun.restart_args import Found, Match
 from orch_torchrun.settings import MODE, Settings
 from orch_torchrun.state import state_of
@@ -43,7 +43,7 @@ class Agent:
     ranks: dict[int, RankReport] = field(default_factory=dict)
     evidence: StartEvidence | None = None
     saves: SaveReport = field(default_factory=SaveReport)
-    wish: Wish = Wish.TRAIN
+    vote: SaveVote = SaveVote.TRAIN
     request: int = 0
     matches: tuple[Match, ...] = ()  # for `Settings.restart_args`
     saves_until: float | None = None
@@ -178,12 +178,12 @@ class Job:
     def _vote(self, running, step):
         """Save if an agent has asked for it, and return whether the ranks are parked."""
         agents, steps = [agent for agent, _ in running], running[0][0].ranks[running[0][1]].steps
-        old, wish, request = agents[0].saves, max(one.wish for one in agents), max(one.request for one in agents)
+        old, vote, request = agents[0].saves, max(one.vote for one in agents), max(one.request for one in agents)
         new = replace(old, can_save=True, first_step=step - steps, sizes=self.sizes)
         if self.sizes and len(running) not in self.sizes:
             new = replace(old, sizes=self.sizes, is_parked=True)
-        elif (wish or request > old.request) and not old.is_parked:
-            parks = wish is Wish.LEAVE or (wish is Wish.RESIZE and not self.save_error)
+        elif (vote or request > old.request) and not old.is_parked:
+            parks = vote is SaveVote.LEAVE or (vote is SaveVote.RESIZE and not self.save_error)
             new = replace(new, attempts=old.attempts + 1, request=request, error=self.save_error, is_parked=parks)
             if not self.save_error:
                 new, self.saved = replace(new, steps=steps, name=f"1.1-step-{step}-1"), step
@@ -195,7 +195,7 @@ class Job:
         """End an agent's ranks, after their save if one can follow."""
         has_failed = any(one.exit and one.exit.code for one in agent.ranks.values())
         if is_planned and agent.saves.can_save and not (agent.saves.is_parked or has_failed):
-            agent.wish, agent.saves_until = Wish.LEAVE, agent.saves_until or self.now + self.cluster.job.grace_s
+            agent.vote, agent.saves_until = SaveVote.LEAVE, agent.saves_until or self.now + self.cluster.job.grace_s
             agent.is_asked |= self.now >= agent.saves_until
         else:
             agent.is_asked = True
@@ -218,13 +218,13 @@ class Job:
             if member == generation.members[0] or generation.number > agent.seen + 1:
                 agent.store_port = next(self._numbers)
             agent.seen, agent.is_asked, agent.ranks, agent.evidence = generation.number, False, {}, None
-            agent.saves, agent.wish, agent.saves_until = SaveReport(), Wish.TRAIN, None
+            agent.saves, agent.vote, agent.saves_until = SaveReport(), SaveVote.TRAIN, None
             if member and not (generation.ending or agent.is_leaving or self.cluster.is_ending):
                 agent.ranks = {rank: RankReport(rank, 1, self.now) for rank in member.ranks}
         cluster, ending = self.cluster, generation.ending
         agent.request = cluster.save if cluster.save > max(cluster.saved, cluster.unsaved) else 0
         if agent.saves_until is None:
-            agent.wish = Wish.RESIZE if generation.awaits_resize else Wish.TRAIN
+            agent.vote = SaveVote.RESIZE if generation.awaits_resize else SaveVote.TRAIN
         agent.is_asked |= generation.number > agent.seen or generation.is_over
         if ending or cluster.is_ending:
             self._ask(agent, is_planned=ending is None or ending.allows_save)

@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Failure, Replica
 from orch_core.contracts.job import ClusterSpec, JobStatus
-from orch_core.contracts.status import AgentStatus
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.leader import log_recovery
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from tests.simulator.play import Action, Play, Way, scenario
 from tests.simulator.world import Process
 

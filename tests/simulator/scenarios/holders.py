@@ -3,7 +3,7 @@
 from functools import partial
 
 from orch_core.contracts.ids import SlotId, Step
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from tests.simulator.play import Play, scenario
 
 

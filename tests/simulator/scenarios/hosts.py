@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from tests.simulator.play import Play, Way, scenario
 
 _hosts = partial(scenario, workers=2, agents={"a": 1, "b": 1, "c": 1}, coordinators=1, steps=60)

@@ -4,7 +4,7 @@ from functools import partial
 
 from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.ids import SlotId
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.worker.member import EVICTED
 from tests.simulator.follow import Feeds
 from tests.simulator.play import Action, Condition, Play, scenario

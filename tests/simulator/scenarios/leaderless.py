@@ -3,7 +3,7 @@
 from functools import partial
 
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, OUTAGE_S
 from tests.simulator.play import Action, Play, scenario
 

@@ -5,7 +5,7 @@ from functools import partial
 
 from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.ids import Shard, Step
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from tests.simulator.bits import Snapshot
 from tests.simulator.play import Action, Condition, Play, scenario
 from tests.simulator.saves import Store

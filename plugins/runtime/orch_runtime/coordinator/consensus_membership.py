@@ -34,7 +34,7 @@ class ConsensusMembership:
                 if not change.event:
                     return None
                 cause = "removed" if change.verb is Verb.REMOVE else "promoted"
-                new = cluster_state.told(
+                new = cluster_state.with_event(
                     wall, EventKind.COORDINATOR, change.event, coordinator=change.replica.id, cause=cause
                 )
                 new = without(new, change.replica) if change.verb is Verb.REMOVE else new

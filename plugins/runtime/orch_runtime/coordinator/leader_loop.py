@@ -30,13 +30,13 @@ from orch_core.contracts.consensus import Consensus, Leadership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import AgentStatus, ProcessState, Status, WorkerStatus
 from orch_core.timeouts import scaled
 from orch_runtime.coordinator import save_spans
 from orch_runtime.coordinator.consensus_membership import ConsensusMembership
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.status_document import saved_at
+from orch_runtime.messages.status import AgentStatus, ProcessState, Status, WorkerStatus
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import HEARD_LIMIT, PENDING_S, Clock, LeaderState

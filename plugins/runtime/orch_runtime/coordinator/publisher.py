@@ -20,8 +20,8 @@ from enum import Enum, auto
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
-from orch_core.contracts.status import Progress
 from orch_runtime.coordinator.turnstile import Turnstile
+from orch_runtime.messages.status import Progress
 from orch_runtime.rpc.wire import Update
 
 ADVANCES_S = 30.0  # the agents' copies count the lost steps if all coordinators are lost together with the members

@@ -21,12 +21,12 @@ from orch_core.contracts.consensus import Committed, Consensus
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost, MalformedMessage
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.coordinator.election_monitor import say
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.stack_relay import StackRelay
 from orch_runtime.coordinator.status_document import coordinators, status_json
+from orch_runtime.messages.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import receive_code, send_requested
 from orch_runtime.rpc.tls_mismatch import difference

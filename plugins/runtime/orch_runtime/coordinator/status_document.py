@@ -13,8 +13,8 @@ from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
-from orch_core.contracts.status import Progress, WorkerProgress
 from orch_runtime.checkpoints import manifests
+from orch_runtime.messages.status import Progress, WorkerProgress
 from orch_runtime.protocol.leader.bad_hosts import set_aside
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.protocol.time_estimate import remaining_s
@@ -191,7 +191,7 @@ def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Pr
     saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
     step = max(view.at_step if view else 0, saved or 0, cluster_state.reached_step)
     step = cluster_state.finished.steps if cluster_state.finished else step
-    known = progress or Progress(workers=tuple(_worker(slot) for slot in cluster_state.filled))
+    known = progress or Progress(workers=tuple(_worker(slot) for slot in cluster_state.active_slots))
     return Progress(
         GlobalStep(step),
         first_step_at=cluster_state.first_step_at,

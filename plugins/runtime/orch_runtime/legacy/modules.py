@@ -1,4 +1,4 @@
-"""The importer of the former internal modules of `orch_core` that the plugins of commit 59abd4f0 use.
+"""The importer of the former internal modules of `orch_core` that the plugins of earlier releases use.
 
 The tables' keys are relative to `orch_core`, and values that begin with a dot are relative to `orch_runtime`.
 """
@@ -36,6 +36,8 @@ MODULES = {name: f".{name}" for name in _SAME_PATH} | {
     "cli.output.job_outcome": ".frontend.output.job_outcome",
     "cli.output.resume_command": ".frontend.output.resume_command",
     "cli.submit_host_state": ".cluster.submit_host_state",
+    "contracts.stack_messages": ".messages.stacks",
+    "contracts.status": ".messages.status",
     "local.atomic": "orch_core.filesystem",
     "local.stack_dump_signal": ".legacy.stack_signal",
     "local.step_timing_ring_buffer": ".local.step_journal",

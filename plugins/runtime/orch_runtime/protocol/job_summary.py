@@ -8,8 +8,8 @@ from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
+from orch_runtime.messages.status import Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.decisions import warnings_in
 from orch_runtime.protocol.leader.differences import healed

@@ -1,7 +1,7 @@
 """An estimate of the remaining training time."""
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 
 ENOUGH = 32  # steps in the current view after which their mean is a better estimate than the recent speed
 

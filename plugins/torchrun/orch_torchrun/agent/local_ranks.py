@@ -35,7 +35,7 @@ from orch_torchrun.agent.path_search import PathSearch
 from orch_torchrun.agent.probes import Probes
 from orch_torchrun.agent.stores import Stores
 from orch_torchrun.agent.weight_history import WeightHistory
-from orch_torchrun.reports import HostReport, SaveReport, Wish
+from orch_torchrun.reports import HostReport, SaveReport, SaveVote
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
@@ -97,7 +97,9 @@ class LocalRanks:
         is_requested = cluster_state.save > max(cluster_state.saved, cluster_state.unsaved)
         self._local.set_counter(counters.SAVE_REQUEST, cluster_state.save if is_requested else 0)
         if self._saves_until is None:
-            self._local.set_counter(counters.WISH, Wish.RESIZE if generation.awaits_resize else Wish.TRAIN)
+            self._local.set_counter(
+                counters.AGENT_VOTE, SaveVote.RESIZE if generation.awaits_resize else SaveVote.TRAIN
+            )
         if generation.first_step is not None and self._exported < generation.number:
             self._exported = generation.number
             self._local.set_counter(counters.FIRST_STEP, generation.first_step + 1)
@@ -213,7 +215,7 @@ class LocalRanks:
             return self._ends_at
         ending, grace_s = generation.ending, self._host.job.spec.grace_s
         if self._local.can_save and (ending is None or ending.allows_save):
-            self._local.set_counter(counters.WISH, Wish.LEAVE)
+            self._local.set_counter(counters.AGENT_VOTE, SaveVote.LEAVE)
             self._saves_until = self._saves_until or (situation.until or now + grace_s) - min(REPORTING_S, grace_s / 4)
             if now < self._saves_until:
                 return self._saves_until

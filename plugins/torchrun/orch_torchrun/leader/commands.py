@@ -35,7 +35,7 @@ def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
     if cluster_state.stop:
         return cluster_state
     text = f"the job ends ({how}): the script has {cluster_state.job.grace_s:g} s to exit"
-    return replace(cluster_state, stop=how).told(wall, EventKind.STOP, text)
+    return replace(cluster_state, stop=how).with_event(wall, EventKind.STOP, text)
 
 
 def _request_save(cluster_state: ClusterState) -> ClusterState:
@@ -62,6 +62,6 @@ def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
         raise ConfigurationError(f"{text} workers cannot keep this job's global batch: choose one of {shown}")
     if int(text) == cluster_state.wanted:
         return cluster_state
-    return replace(cluster_state, wanted=int(text)).told(
+    return replace(cluster_state, wanted=int(text)).with_event(
         wall, EventKind.SCALE, f"scaled from {cluster_state.wanted} to {text}"
     )

@@ -59,7 +59,7 @@ class Draft:
     def tell(self, kind: EventKind, text: str, worker: WorkerId | None = None, **fields: Any) -> None:
         """Append an event about the newest generation. The arguments are fields of `Event`."""
         view = None if self.state.generation is None else ViewNumber(self.generation.number)
-        self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **fields)
+        self.cluster = self.cluster.with_event(self.wall, kind, text, worker, view, **fields)
 
     def warn(self, text: str) -> None:
         """Add a warning about the job's result to its events and its summary."""

@@ -21,13 +21,13 @@ from orch_runtime.api.host import attach
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.sigterm import Deferral
-from orch_torchrun.reports import SaveReport, Wish
+from orch_torchrun.reports import SaveReport, SaveVote
 from orch_torchrun.settings import settings_of
 
 Value = TypeVar("Value")
 
-SHORTEST_S = 60.0  # the minimum time between two saves
-BUDGET = 0.02  # the share of the time that saves may take while nothing has crashed
+MIN_INTERVAL_S = 60.0  # the minimum time between two saves
+SAVE_TIME_SHARE = 0.02  # the share of the time that saves may take while nothing has crashed
 
 current: "SaveVotes | None" = None  # for the script's own calls, in a rank without `--autosave`
 
@@ -39,7 +39,7 @@ def interval_s(took_s: float, crashes: int, age_s: float) -> float:
     expected loss of time (Young, 1974) is used if it is shorter.
     """
     best_s = math.sqrt(2 * took_s * max(0.0, age_s) / crashes) if crashes else math.inf
-    return max(SHORTEST_S, min(took_s / BUDGET, best_s))
+    return max(MIN_INTERVAL_S, min(took_s / SAVE_TIME_SHARE, best_s))
 
 
 class SaveVotes:
@@ -50,9 +50,9 @@ class SaveVotes:
         self.order, self.job, self.report = order, job, SaveReport()
         self._settings, self._sigterm = settings_of(job.spec), Deferral()
         self._shared: memoryview[Any] = memoryview(attach(order.counters, counters.SIZE)).cast("d")
-        self._wish, self._request = Wish.TRAIN, 0  # the newest vote's result
+        self._result, self._request = SaveVote.TRAIN, 0  # the newest vote's result
         self._failures = 0  # the number of consecutive failed saves
-        self._due = math.inf
+        self._next_save_at = math.inf
         self._began_at: float | None = None  # Unix time: when the ranks agreed on the save in progress
 
     @property
@@ -70,7 +70,7 @@ class SaveVotes:
     @property
     def must_park(self) -> bool:
         """Whether the last vote requires the ranks to stop training after the save, and wait to be killed."""
-        return self._wish is Wish.LEAVE or (self._wish is Wish.RESIZE and not self._failures)
+        return self._result is SaveVote.LEAVE or (self._result is SaveVote.RESIZE and not self._failures)
 
     def can_save(self) -> bool:
         """Return whether this rank takes part in votes. Its forked processes may ask, too."""
@@ -87,14 +87,14 @@ class SaveVotes:
             self._schedule()
             self.send(can_save=True)
         self._shared[counters.HAS_VOTED] = 1
-        wish, is_due = int(self._shared[counters.WISH]), insists or time.monotonic() >= self._due
+        vote, is_due = int(self._shared[counters.AGENT_VOTE]), insists or time.monotonic() >= self._next_save_at
         if self._sigterm.has_arrived:
-            wish = Wish.LEAVE
-        elif wish == Wish.RESIZE and self._failures and not is_due:
-            wish = Wish.TRAIN
-        wish, request = self.reduce([max(wish, int(is_due)), int(self._shared[counters.SAVE_REQUEST])], "MAX")
-        self._wish, self._request = Wish(wish), max(self._request, request)
-        saves = self._wish is not Wish.TRAIN or self._request > self.report.request
+            vote = SaveVote.LEAVE
+        elif vote == SaveVote.RESIZE and self._failures and not is_due:
+            vote = SaveVote.TRAIN
+        vote, request = self.reduce([max(vote, int(is_due)), int(self._shared[counters.SAVE_REQUEST])], "MAX")
+        self._result, self._request = SaveVote(vote), max(self._request, request)
+        saves = self._result is not SaveVote.TRAIN or self._request > self.report.request
         self._began_at = (self._began_at or time.time()) if saves else None
         return saves
 
@@ -106,7 +106,7 @@ class SaveVotes:
         self.send(attempts=self.report.attempts + 1, request=self._request, error=error, **saved)
         self._schedule()
         if self.order.rank == 0:
-            self._measure()
+            self._record_metrics()
 
     def park_if_asked(self) -> None:
         if self.must_park:
@@ -130,7 +130,7 @@ class SaveVotes:
         self.reduce([0], "MAX")
         self.send(is_parked=True)
         while True:
-            time.sleep(SHORTEST_S)
+            time.sleep(MIN_INTERVAL_S)
 
     def withdraw(self, *, is_alone: bool = False) -> None:
         """Stop taking part in votes. Pass `is_alone` if only this rank stops, to leave the shared report unchanged."""
@@ -177,10 +177,10 @@ class SaveVotes:
         every_s = self._settings.autosave_every_s
         if every_s is None:
             every_s = interval_s(self.report.took_s, self.order.inherited.crashes, time.time() - self.job.started_at)
-        pause_s = SHORTEST_S * 2 ** min(self._failures - 1, 6) if self._failures else 0.0
-        self._due = time.monotonic() + max(every_s, pause_s)
+        pause_s = MIN_INTERVAL_S * 2 ** min(self._failures - 1, 6) if self._failures else 0.0
+        self._next_save_at = time.monotonic() + max(every_s, pause_s)
 
-    def _measure(self) -> None:
+    def _record_metrics(self) -> None:
         if self.report.error:
             telemetry.CHECKPOINT_FAILURES.add(1, {"orch.reason": "store"})
         else:

@@ -58,6 +58,6 @@ def revived(
         coordinators_total=cluster_state.coordinators_total + 1,
         manager=agent,
         revision=(cluster_state.revision // REVISIONS + 1) * REVISIONS,
-    ).told(
+    ).with_event(
         wall, EventKind.REVIVED, f"all of the job's hosts had ended: {host} continues it from the saved cluster state"
     )

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, OutOfService
 from orch_core.contracts.ids import MAIN, AgentId, WorkerId, slot_and_incarnation
-from orch_core.contracts.status import Offer
+from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.agent.worker_restarts import Action, Kill, Process, Signal
 
 CHECK_S = 180.0  # loading CUDA's libraries from a network file system can take a minute
@@ -185,7 +185,7 @@ def free_device_for_main(
     instead, from which the main worker continues. Without checkpoints, training starts again.
     """
     members = cluster_state.living_members
-    if slot_and_incarnation(blocked)[0] != MAIN or not all(cluster_state.sends_away(one) for one in members):
+    if slot_and_incarnation(blocked)[0] != MAIN or not all(cluster_state.must_leave(one) for one in members):
         return ()
     patience_s = HAND_OVER_S if cluster_state.job.checkpoint else 0.0
     return tuple(

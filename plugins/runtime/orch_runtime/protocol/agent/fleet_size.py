@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.launch import AgentState
-from orch_core.contracts.status import AgentProgress
+from orch_runtime.messages.status import AgentProgress
 
 ARRIVE_S = 90.0  # the time allowed from an agent's start to its first report
 SILENT_S = 2.0  # all agents report to a new leader within this time

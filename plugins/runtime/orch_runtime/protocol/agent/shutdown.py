@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
 from orch_runtime.protocol.exit_codes import how_it_ended

@@ -498,7 +498,7 @@ def _stop_if_unwanted(
         must_leave, member = slot_and_incarnation(process.worker)[0] not in _wanted_slots(None, spec), False
     else:
         mine = cluster_state.slot_of.get(process.worker)
-        must_leave = cluster_state.sends_away(process.worker)
+        must_leave = cluster_state.must_leave(process.worker)
         member = mine is not None and mine.state not in (IncarnationState.STARTING, IncarnationState.READY)
     if not must_leave or member:
         return Reconciliation()

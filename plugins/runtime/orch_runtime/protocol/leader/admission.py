@@ -9,7 +9,7 @@ that doubles with each removal. This keeps a flapping link from making views fla
 
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
-from orch_core.contracts.status import Phase
+from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.device_faults import may_join
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
@@ -99,4 +99,4 @@ def hold_s(slot: SlotId, cluster_state: ClusterState, wall: float) -> float:
 def recent_removals(slot: SlotId, cluster_state: ClusterState, wall: float) -> int:
     """Count the recent views that removed this slot's worker because it was silent or unreachable."""
     since = wall - cluster_state.started_at - FLAPS_FORGOTTEN_S
-    return sum(after.at_s >= since and slot in removed for after, removed in cluster_state.removals_for_links)
+    return sum(after.at_s >= since and slot in removed for after, removed in cluster_state.connectivity_removals)

@@ -25,12 +25,12 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Literal
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Failure, amended
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, replace_if_changed
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import BadHost, HostFailure
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
-from orch_core.contracts.status import AgentStatus
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.leader import setup_failures
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, Observed
 
@@ -253,7 +253,7 @@ def _fail_if_none_is_healthy(
         return cluster_state
     last = failed[-1].evidence[-1]
     message = f"too few hosts pass the health check ({last.machine}: {last.text}): run it there to see why"
-    return amended(cluster_state, failure=Failure(WorkerId("agent"), "host", message, at=wall))
+    return replace_if_changed(cluster_state, failure=Failure(WorkerId("agent"), "host", message, at=wall))
 
 
 def _set_aside(cluster_state: ClusterState, evidence: Sequence[HostFailure]) -> ClusterState:

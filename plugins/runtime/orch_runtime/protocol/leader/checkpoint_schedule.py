@@ -37,7 +37,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if name not in cluster_state.checkpoints and number >= cluster_state.saved:
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
             cluster_state = replace(cluster_state, checkpoints=names, saved=number)
-            cluster_state = cluster_state.told(
+            cluster_state = cluster_state.with_event(
                 wall, EventKind.CHECKPOINT, f"checkpoint {name} is complete", checkpoint=name
             )
         elif name in cluster_state.checkpoints[-1:] and number > cluster_state.saved:  # the same step was saved again
@@ -144,7 +144,7 @@ def _record_failure(cluster_state: ClusterState, wall: float, worker: WorkerId, 
     failed = replace(cluster_state, unsaved=number)
     text = f"{worker} could not write its part of a checkpoint: {why}"
     if cluster_state.saved > cluster_state.unsaved:
-        return failed.told(wall, EventKind.CHECKPOINT_FAILED, text, worker, cause="unwritten")
+        return failed.with_event(wall, EventKind.CHECKPOINT_FAILED, text, worker, cause="unwritten")
     return _warn_once(failed, wall, text, "unwritten", worker)
 
 
@@ -158,4 +158,4 @@ def _warn_once(
 ) -> ClusterState:
     """Add an event, unless an identical one was added within QUIET_S."""
     known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
-    return cluster_state if text in known else cluster_state.told(wall, kind, text, worker, cause=cause)
+    return cluster_state if text in known else cluster_state.with_event(wall, kind, text, worker, cause=cause)

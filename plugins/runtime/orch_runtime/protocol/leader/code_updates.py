@@ -28,7 +28,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_core.contracts.job import CodeVersion, JobSpec, JobStatus
-from orch_core.contracts.status import ProcessState, WorkerStatus
+from orch_runtime.messages.status import ProcessState, WorkerStatus
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import checkpoint_schedule, differences
@@ -64,7 +64,7 @@ def command(cluster_state: ClusterState, args: Mapping[str, str], wall: float) -
     except (KeyError, ValueError, MalformedMessage) as error:
         raise ConfigurationError(f"the request for an update is malformed: {error}") from error
     requested = checkpoint_schedule.order_hold(replace(cluster_state, update=update), wall)
-    return requested.told(
+    return requested.with_event(
         wall, EventKind.UPDATE, f"the job is updated to code {_short(code)} after the next checkpoint"
     )
 
@@ -190,7 +190,7 @@ def _switch(cluster_state: ClusterState, update: CodeUpdate, wall: float) -> Clu
     update = replace(update, code=replace(update.code, since=step), generation=new.generation, workers=workers)
     new = replace(new, job=replace(new.job, code=update.code, args=update.args), update=update)
     text = f"all workers restart with code {_short(update.code)} from the checkpoint of step {step}"
-    return new.told(wall, EventKind.UPDATE_TRIAL, text, step=step)
+    return new.with_event(wall, EventKind.UPDATE_TRIAL, text, step=step)
 
 
 def _try(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -203,7 +203,7 @@ def _try(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, no
     if _are_all(_held(cluster_state, observed), cluster_state):
         done = replace(cluster_state, update=replace(update, stage=UpdateStage.DONE))
         text = f"the job runs code {_short(update.code)} from step {update.step} on"
-        return done.told(wall, EventKind.UPDATED, text, step=update.step)
+        return done.with_event(wall, EventKind.UPDATED, text, step=update.step)
     if _is_overdue(cluster_state, wall):
         return _fail(cluster_state, f"the new code completed no step within --timeout {update.timeout_s:g}", wall)
     return cluster_state
@@ -236,7 +236,7 @@ def _fail(cluster_state: ClusterState, why: str, wall: float, traceback: str = "
         cluster_state = replace(cluster_state, job=job)
     failed = replace(update, stage=UpdateStage.FAILED, error=why, traceback=traceback[-TRACEBACK_LIMIT:])
     text = f"the update has failed, and the job keeps its old code: {why}"
-    return replace(cluster_state, update=failed).told(wall, EventKind.UPDATE_FAILED, text, step=update.step)
+    return replace(cluster_state, update=failed).with_event(wall, EventKind.UPDATE_FAILED, text, step=update.step)
 
 
 def _after_rollback(cluster_state: ClusterState) -> ClusterState:

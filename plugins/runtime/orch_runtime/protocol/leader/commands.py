@@ -81,7 +81,7 @@ def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
 
 def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Changed | None:
     slot = _find(cluster_state, worker)
-    if slot is None or slot.state is IncarnationState.GONE or cluster_state.sends_away(slot.worker):
+    if slot is None or slot.state is IncarnationState.GONE or cluster_state.must_leave(slot.worker):
         return None
     if _is_last_holder(cluster_state, slot.worker):
         raise ConfigurationError(f"{slot.worker} is the only worker that has the state, so it cannot leave")
@@ -141,7 +141,7 @@ def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
     view = cluster_state.view
     present = () if view is None else view.workers
     holders = [w for w in cluster_state.formed_members if w in present and w not in cluster_state.dead]
-    staying = [w for w in holders if not cluster_state.sends_away(w)]
+    staying = [w for w in holders if not cluster_state.must_leave(w)]
     return worker in holders and staying in ([], [worker])
 
 

@@ -25,8 +25,8 @@ from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
-from orch_core.contracts.status import AgentStatus
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import AgentStatus
 from orch_runtime.protocol.leader.failure_detector import STALE_S, Observed
 
 LOST_S = scaled(3.0)  # a coordinator that crashes is restarted within this time

@@ -47,4 +47,4 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         text = f"{observed.agents[best].status.host} now runs the dashboard and sends the alerts"
     else:
         text = f"no host can run the dashboard ({offers[min(offers)].declined}): to get alerts, run orch attach"
-    return cluster_state.told(wall, EventKind.DASHBOARD, text)
+    return cluster_state.with_event(wall, EventKind.DASHBOARD, text)

@@ -1,6 +1,6 @@
 """The leader's record of the values that a job decides once, such as its output folder. The first proposal wins."""
 
-from orch_core.contracts.cluster_state import ClusterState, amended
+from orch_core.contracts.cluster_state import ClusterState, replace_if_changed
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 WARNING = "warning: "  # begins the name of a decision whose remaining text is a warning about the job's result
@@ -13,7 +13,7 @@ def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     for status in sorted(proposers, key=lambda status: status.applied is None):  # after a lost log, members know best
         for name, value in status.proposals:
             decided.setdefault(name, value)
-    return amended(cluster_state, decisions=tuple(decided.items()))
+    return replace_if_changed(cluster_state, decisions=tuple(decided.items()))
 
 
 def warnings_in(cluster_state: ClusterState) -> tuple[str, ...]:

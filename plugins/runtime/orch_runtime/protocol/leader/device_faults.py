@@ -8,7 +8,7 @@ count does not change, and so neither do the weights.
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, amended
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, replace_if_changed
 from orch_core.contracts.device_messages import Rejection
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId
@@ -49,7 +49,7 @@ def wait_for_main(cluster_state: ClusterState, observed: Observed, now: float, w
     problem = f"training is complete, but no host has a device on which the main worker, {MAIN}, can finish the script"
     if now < max(observed.workers[one].phase_since for one in cluster_state.living_members) + MAIN_PATIENCE_S:
         text = f"{problem}: the job fails unless one joins within {MAIN_PATIENCE_S / 60:.0f} minutes"
-        return cluster_state.waiting(wall, "device", text)
+        return cluster_state.with_waiting_event(wall, "device", text)
     how = " with --resume" if cluster_state.named_checkpoints else ""
     message = f"{problem}: check the devices with orch doctor, and start the job again{how}"
     worker = cluster_state.out_of_service[-1].worker if cluster_state.out_of_service else WorkerId(MAIN)
@@ -74,7 +74,7 @@ def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         cluster_state = cluster_state.with_events(
             [Event(wall, EventKind.DEVICE, one.text, one.worker, host=one.machine or one.host, cause=one.cause)]
         )
-    return amended(cluster_state, out_of_service=(*kept, *new))
+    return replace_if_changed(cluster_state, out_of_service=(*kept, *new))
 
 
 def _reject(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
@@ -90,8 +90,8 @@ def _reject(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
             advice = f"; {fingerprints.OPTION}" if fingerprints.differ_in_hardware_only(ours, theirs) else ""
             rejected[worker] = Rejection(worker, why + advice)
             text = f"{why}: it would compute different results, so it does not join{advice}"
-            cluster_state = cluster_state.told(wall, EventKind.REJECTED, text, worker)
-    return amended(cluster_state, rejected=tuple(rejected.values()))
+            cluster_state = cluster_state.with_event(wall, EventKind.REJECTED, text, worker)
+    return replace_if_changed(cluster_state, rejected=tuple(rejected.values()))
 
 
 def _lacking(fingerprint: str, other: str) -> str:
@@ -113,4 +113,4 @@ def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterSt
     filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE and p.worker not in dead}
     wanted_slots = sorted(cluster_state.worker_slots, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
     text = f"training continues with {workers} of {cluster_state.wanted} workers, because no other device is free"
-    return with_slots(cluster_state, wanted_slots).told(wall, EventKind.DRAIN, text)
+    return with_slots(cluster_state, wanted_slots).with_event(wall, EventKind.DRAIN, text)

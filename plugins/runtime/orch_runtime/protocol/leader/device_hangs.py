@@ -27,7 +27,7 @@ from enum import StrEnum
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Stuck
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
-from orch_core.contracts.status import WorkerStatus
+from orch_runtime.messages.status import WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import Observed, holds_state, is_stale
 from orch_runtime.protocol.leader.worker_lifecycle import POISON_DEATHS
 from orch_runtime.protocol.sharding.optimizer_holders import lost, nothing

@@ -87,7 +87,7 @@ def compare_at_failure(cluster_state: ClusterState, observed: Observed, wall: fl
     text = f"the workers' states differed when {failure.worker} failed; they agreed at step {agreed_at}"
     good = tuple(name for name in cluster_state.checkpoints if step_and_view(name)[0] <= agreed_at)
     new = replace(cluster_state, failure=replace(failure, states_equal=False), checkpoints=good)
-    return new.told(wall, EventKind.DIFFERENCE, text, view=view.number, step=agreed_at)
+    return new.with_event(wall, EventKind.DIFFERENCE, text, view=view.number, step=agreed_at)
 
 
 def respond_at_end(
@@ -127,7 +127,9 @@ def _heal(
     most, others = _listed(difference.groups[0]), _listed(tuple(chain(*difference.groups[1:])))
     text = f"the state of {others} differs from that of {most}{where} at step {step}; they agreed at step {agreed_at}"
     assert cluster_state.view is not None
-    cluster_state = cluster_state.told(wall, EventKind.DIFFERENCE, text, view=cluster_state.view.number, step=agreed_at)
+    cluster_state = cluster_state.with_event(
+        wall, EventKind.DIFFERENCE, text, view=cluster_state.view.number, step=agreed_at
+    )
     previous = cluster_state.rollbacks[-1] if cluster_state.rollbacks else None
     before = None if previous is None else previous.damage
     is_unhealed = before is not None and agreed_at < before.step
@@ -148,7 +150,9 @@ def _heal(
     text = f"all workers return to checkpoint {checkpoint}, and repeat the steps from {back_to} on"
     if suspects:
         text += f"; this counts as a fault of the device of {_listed(suspects)}"
-    cluster_state = cluster_state.told(wall, EventKind.ROLLBACK, text, suspects[0] if suspects else None, step=back_to)
+    cluster_state = cluster_state.with_event(
+        wall, EventKind.ROLLBACK, text, suspects[0] if suspects else None, step=back_to
+    )
     return roll_back(cluster_state, checkpoint, "the workers' states differed", wall, damage)
 
 

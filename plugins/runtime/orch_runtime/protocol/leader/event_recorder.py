@@ -12,7 +12,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.contracts.status import ProcessReport, ProcessState, Progress
+from orch_runtime.messages.status import ProcessReport, ProcessState, Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
 from orch_runtime.protocol.leader.hang_detector import slow_for_s
@@ -216,7 +216,7 @@ def _cause(worker: WorkerId, before: ClusterState, after: ClusterState, observed
     assert after.view is not None
     status = observed.status(worker)
     if after.view.cause is Cause.LEAVE or (status is not None and status.leaving):
-        is_intended = before.sends_away(worker) or before.stop or (status is not None and status.fallback is not None)
+        is_intended = before.must_leave(worker) or before.stop or (status is not None and status.fallback is not None)
         return "" if is_intended else "SIGTERM"
     if worker in after.dead_set:
         return "unknown"

@@ -26,8 +26,8 @@ from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
-from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
 from orch_runtime.protocol.sharding.optimizer_holders import lost, nothing
 from orch_runtime.protocol.worker.member import EVICTED
@@ -324,7 +324,7 @@ def death_of(worker: WorkerId, observed: Observed) -> str:
 
 def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
     status = observed.status(worker)
-    return cluster_state.sends_away(worker) or (status is not None and status.leaving)
+    return cluster_state.must_leave(worker) or (status is not None and status.leaving)
 
 
 class TrainingPoint(NamedTuple):
@@ -351,7 +351,7 @@ def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
     until a view is formed, so that the lost steps can be counted from the point reached before.
     """
     known = TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
-    if cluster_state.loses_steps:
+    if cluster_state.may_have_lost_steps:
         return known
     members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
     holders = [s for w in members if (s := observed.status(w)) and s.applied is not None]

@@ -42,10 +42,10 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if best is not None:
         text = f"{reporting[best].host} now starts and replaces the job's hosts"
         return (
-            cluster_state.told(wall, EventKind.MANAGER, text)
+            cluster_state.with_event(wall, EventKind.MANAGER, text)
             if current == SUBMITTER or best == SUBMITTER
             else cluster_state
         )
     why = next((f" ({status.cannot_launch})" for status in reporting.values() if status.cannot_launch), "")
     text = f"no host can use {cluster_state.job.cluster}{why}: to replace lost hosts, run orch attach where it can"
-    return cluster_state.told(wall, EventKind.MANAGER, text)
+    return cluster_state.with_event(wall, EventKind.MANAGER, text)

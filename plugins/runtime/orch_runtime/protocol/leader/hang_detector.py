@@ -30,11 +30,19 @@ A device that hangs needs no member that waits for it, and its worker is replace
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
+from orch_core.contracts.cluster_state import (
+    Cause,
+    ClusterState,
+    Failure,
+    IncarnationState,
+    Stuck,
+    View,
+    replace_if_changed,
+)
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_runtime.protocol.leader import device_hangs
 from orch_runtime.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale
@@ -69,7 +77,7 @@ def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -
             entry = replace(entry, told=True, frame=stacks.frame)
             cluster_state = _with_event(cluster_state, entry, stacks, wall)
         entries.append(entry)
-    return amended(cluster_state, stuck=tuple(entries))
+    return replace_if_changed(cluster_state, stuck=tuple(entries))
 
 
 def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
@@ -101,8 +109,8 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
     for entry in entries.values():
         if entry.device and entry not in known and (entry.replaced or entry.outcome == Outcome.KEPT):
             failure = cluster_state.failure or device_hangs.poison(entry, cluster_state)
-            cluster_state = amended(cluster_state, failure=failure)
-    return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
+            cluster_state = replace_if_changed(cluster_state, failure=failure)
+    return replace_if_changed(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
 
 
 def slow_for_s(cluster_state: ClusterState, observed: Observed, now: float) -> float:
@@ -219,7 +227,7 @@ def _record_device_kills(cluster_state: ClusterState) -> ClusterState:
     doomed = [entry for entry in cluster_state.stuck if entry.device and entry.replaced]
     watched = {*device_hangs.watched(cluster_state)} if doomed else set()
     gone = [entry for entry in doomed if entry.worker not in watched]
-    return amended(cluster_state, device_hangs=(*cluster_state.device_hangs, *gone)[-DEATHS_KEPT:])
+    return replace_if_changed(cluster_state, device_hangs=(*cluster_state.device_hangs, *gone)[-DEATHS_KEPT:])
 
 
 def _check_collective(
@@ -291,7 +299,9 @@ def _with_event(cluster_state: ClusterState, entry: Stuck, stacks: Stacks, wall:
     step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
     text, slot = _text(entry, outcome, step, shard), cluster_state.slot_of.get(entry.worker)
     host = slot.host if slot is not None and slot.host else None
-    return cluster_state.told(wall, kind, text, entry.worker, step=step, stacks=stacks.text, host=host, cause=cause)
+    return cluster_state.with_event(
+        wall, kind, text, entry.worker, step=step, stacks=stacks.text, host=host, cause=cause
+    )
 
 
 def _text(entry: Stuck, outcome: Outcome, step: int, shard: Shard | None) -> str:

@@ -21,7 +21,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Inca
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
-from orch_core.contracts.status import ProcessReport
+from orch_runtime.messages.status import ProcessReport
 from orch_runtime.protocol.leader import bad_hosts, setup_failures
 from orch_runtime.protocol.leader.bad_hosts import Verdict
 from orch_runtime.protocol.leader.failure_detector import Observed, end_of

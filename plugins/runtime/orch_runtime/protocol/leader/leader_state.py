@@ -25,7 +25,7 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import WORKERS_LIMIT
-from orch_core.contracts.status import AgentStatus, Progress, Status, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Progress, Status, WorkerStatus
 from orch_runtime.protocol.leader import full_disks
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import (

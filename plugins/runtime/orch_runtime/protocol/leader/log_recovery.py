@@ -163,7 +163,7 @@ def recall(
         observers=own.observers or newest.observers,
         leader_changes=newest.leader_changes + 1,
         assignments=tuple(replace(a, life=a.life + INCARNATIONS) for a in newest.assignments),
-    ).told(wall, EventKind.RECALLED, text, cause="lost-log")
+    ).with_event(wall, EventKind.RECALLED, text, cause="lost-log")
     if own.job.cluster is not None and not own.job.cluster.backend:  # the command on the first host was started again
         cluster_state = replace(cluster_state, coordinators=own.coordinators, dashboard=own.dashboard)
     view = newest.view
@@ -218,7 +218,7 @@ def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tupl
             how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
             return replace(cluster_state, status=how), None
         text = "all workers have died since the only coordinator lost its log: start the job again with --resume"
-        return cluster_state.waiting(wall, "lost-log", text), None
+        return cluster_state.with_waiting_event(wall, "lost-log", text), None
     away = [w for w in living if (status := observed.status(w)) is None or status.view != view.number]
     if not away:
         return replace(cluster_state, forgotten=None), None
@@ -229,7 +229,7 @@ def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tupl
         f"the only coordinator had lost its log, and {away[0]} does not answer: it may train elsewhere, so nobody goes "
         f"on without it. If you know that it is dead, type orch evict {away[0]} --dead"
     )
-    return cluster_state.waiting(wall, "lost-log", text, away[0]), None
+    return cluster_state.with_waiting_event(wall, "lost-log", text, away[0]), None
 
 
 def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -239,7 +239,7 @@ def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wal
             f"coordinator {replica} has started without its log, so it has no vote: restore its folder, or, if that is "
             f"lost for good, run `orch evict {replica} --dead`"
         )
-        cluster_state = replace(cluster_state, refused=(*cluster_state.refused, replica)).told(
+        cluster_state = replace(cluster_state, refused=(*cluster_state.refused, replica)).with_event(
             wall, EventKind.REFUSED, text, coordinator=replica, cause="lost-log"
         )
     if now - observed.leading_since < SETTLED_S:
@@ -247,7 +247,7 @@ def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wal
     for replica in cluster_state.refused:
         if replica not in observed.refused | observed.unheard:
             left = tuple(other for other in cluster_state.refused if other != replica)
-            cluster_state = replace(cluster_state, refused=left).told(
+            cluster_state = replace(cluster_state, refused=left).with_event(
                 wall, EventKind.HEALED, f"coordinator {replica} has a vote again", coordinator=replica, cause="vote"
             )
     return cluster_state

@@ -9,7 +9,7 @@ from the final checkpoint and run the rest of the script again.
 from collections.abc import Iterable
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, Finished, MainDuties, amended
+from orch_core.contracts.cluster_state import ClusterState, Failure, Finished, MainDuties, replace_if_changed
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_runtime.protocol.checkpoint.names import step_and_view
@@ -32,7 +32,7 @@ def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     duties = max(found, default=cluster_state.main_duties)
     if not cluster_state.is_rolling_back:  # otherwise the code may have changed
         duties = max(duties, cluster_state.main_duties)  # the worker that has found them may be gone
-    return amended(cluster_state, main_duties=duties)
+    return replace_if_changed(cluster_state, main_duties=duties)
 
 
 def is_missing(cluster_state: ClusterState, workers: Iterable[WorkerId]) -> bool:
@@ -60,14 +60,14 @@ def limit_wait(
     view, limit_s = cluster_state.view, cluster_state.job.main_timeout_s
     waits = view is not None and (view.awaits_main or (trained and is_missing(cluster_state, view.workers)))
     if not waits or cluster_state.is_ending:
-        return amended(cluster_state, main_awaited_at=None), None
+        return replace_if_changed(cluster_state, main_awaited_at=None), None
     if (since := cluster_state.main_awaited_at) is None:
         if not (trained or is_paused(cluster_state, observed)):
             return cluster_state, None
         cluster_state, since = replace(cluster_state, main_awaited_at=wall), wall
         if not trained:
             text = f"training waits for a new {MAIN}, because the script has code that only the main process runs"
-            cluster_state = cluster_state.told(
+            cluster_state = cluster_state.with_event(
                 wall, EventKind.WAITING, f"{text} (see --main-timeout)", cause="main-worker"
             )
     failed = setup_failures.of_slot(cluster_state, MAIN)
@@ -107,7 +107,7 @@ def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) ->
     assert cluster_state.finished is not None
     if not cluster_state.main_duties:
         warned = replace(cluster_state, warnings=(*cluster_state.warnings, INCOMPLETE))
-        return warned.told(wall, EventKind.INCOMPLETE, INCOMPLETE)
+        return warned.with_event(wall, EventKind.INCOMPLETE, INCOMPLETE)
     finished, final = cluster_state.finished, ("", *cluster_state.named_checkpoints)[-1]
     repeats = sum(one.reason == REPEATS_END for one in cluster_state.rollbacks)
     is_saved = bool(final) and step_and_view(final)[0] == finished.steps
@@ -116,7 +116,9 @@ def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) ->
     again = roll_back(replace(cluster_state, finished=None, ended=()), final, REPEATS_END, wall)
     if finished.stopped:  # the script has ended early, which its checkpoint may not show
         again = replace(again, end_at=0)
-    return again.told(wall, EventKind.RESTART, f"{REPEATS_END}: new workers run its end again, from checkpoint {final}")
+    return again.with_event(
+        wall, EventKind.RESTART, f"{REPEATS_END}: new workers run its end again, from checkpoint {final}"
+    )
 
 
 def _newest(cluster_state: ClusterState) -> WorkerId:

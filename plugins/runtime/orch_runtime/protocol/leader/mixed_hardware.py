@@ -20,5 +20,5 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if status.hardware not in known and len(known) < KINDS_KEPT:
             text = f"{status.worker} has {status.hardware}, and the job began with {known[0]}: it is not bit-exact"
             cluster_state = replace(cluster_state, hardware=(*known, status.hardware))
-            cluster_state = cluster_state.told(wall, EventKind.MIXED_HARDWARE, text, status.worker)
+            cluster_state = cluster_state.with_event(wall, EventKind.MIXED_HARDWARE, text, status.worker)
     return cluster_state

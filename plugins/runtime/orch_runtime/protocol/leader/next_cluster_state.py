@@ -37,13 +37,13 @@ from orch_core.contracts.cluster_state import (
     Recutting,
     Slot,
     View,
-    amended,
+    replace_if_changed,
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
+from orch_runtime.messages.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_runtime.protocol.leader import (
     bad_hosts,
     checkpoint_schedule,
@@ -113,7 +113,7 @@ def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     new = ClusterState(
         job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding, recutting=record
     )
-    return new.told(wall, EventKind.ARGUMENTS_CHANGED, spec.other_arguments) if spec.other_arguments else new
+    return new.with_event(wall, EventKind.ARGUMENTS_CHANGED, spec.other_arguments) if spec.other_arguments else new
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
@@ -157,7 +157,9 @@ def took_over(
     changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
     took_s = round(max(0.0, wall - max(led_at or 0.0, cluster_state.active_at)), 3)
     text, cause = f"a new leader has taken over in term {term}", "restarted" if led_at is None else "election"
-    changed = changed.told(wall, EventKind.LEADER, text, step=cluster_state.reached_step, took_s=took_s, cause=cause)
+    changed = changed.with_event(
+        wall, EventKind.LEADER, text, step=cluster_state.reached_step, took_s=took_s, cause=cause
+    )
     return _next_revision(cluster_state, changed)
 
 
@@ -187,7 +189,7 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     new, text = changed
     is_complete = name == "scale" and new.view is not None and new.view.slots >= new.wanted_slot_set
     return _next_revision(
-        cluster_state, new.told(wall, EventKind(name), text, cause="complete" if is_complete else None)
+        cluster_state, new.with_event(wall, EventKind(name), text, cause="complete" if is_complete else None)
     )
 
 
@@ -230,9 +232,9 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if new.deferred_failure is not None and new.status is JobStatus.STOPPED:
         new = _failed(new, new.deferred_failure, wall)
     new = code_updates.contain_failure(new, wall)
-    new = amended(new, status=_status(new), places=updated_slots(new, observed))
+    new = replace_if_changed(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
-    new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
+    new = replace_if_changed(new, draining=tuple(w for w in new.draining if w not in gone))
     trained = _all_done(new, observed)
     new, loss_at = assign(host_failures.review(new, observed, now, wall), observed, now, wall, trained=trained)
     if trained:
@@ -249,7 +251,9 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
 
 def _failed(cluster_state: ClusterState, failure: Failure, wall: float) -> ClusterState:
     failed = replace(cluster_state, failure=failure, status=JobStatus.FAILED)
-    return failed.told(wall, EventKind.FAILED, failure.message, failure.worker, step=failure.step, cause=failure.kind)
+    return failed.with_event(
+        wall, EventKind.FAILED, failure.message, failure.worker, step=failure.step, cause=failure.kind
+    )
 
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
@@ -284,7 +288,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         first_step_at=cluster_state.first_step_at,
         workers=tuple(
             _worker_progress(p, by_worker.get(p.worker), cluster_state.view, unheard, observed)
-            for p in cluster_state.filled
+            for p in cluster_state.active_slots
         ),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=ahead.cursor if ahead else None,
@@ -332,7 +336,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
             return new if new.failure is None else replace(new, status=JobStatus.FAILED)
         if (wrong := main_worker.wrong_end(cluster_state, result, wall)) is not None:
             return _failed(cluster_state, wrong, wall)
-        cluster_state = replace(cluster_state, finished=result).told(
+        cluster_state = replace(cluster_state, finished=result).with_event(
             wall,
             EventKind.FINISHED,
             f"training ended after {result.steps} steps",
@@ -346,7 +350,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         text = (
             f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
         )
-        return again.told(wall, EventKind.RESTART, text)
+        return again.with_event(wall, EventKind.RESTART, text)
     reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
     alive = {slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
     running = any(  # the last report of a lost host may still list a worker that has been replaced
@@ -372,8 +376,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     if cluster_state.finished is None:
         return cluster_state
     if main_worker.owes_end(cluster_state):  # the user has stopped the job
-        cluster_state = cluster_state.told(wall, EventKind.INCOMPLETE, main_worker.INCOMPLETE)
-    return replace(cluster_state, status=how).told(wall, EventKind.ENDED, f"the job is {how}")
+        cluster_state = cluster_state.with_event(wall, EventKind.INCOMPLETE, main_worker.INCOMPLETE)
+    return replace(cluster_state, status=how).with_event(wall, EventKind.ENDED, f"the job is {how}")
 
 
 def _end_is_lost(cluster_state: ClusterState) -> bool:
@@ -469,7 +473,7 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
 
 def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
-    return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(
+    return replace(cluster_state, dead=(*cluster_state.dead, worker)).with_event(
         wall, EventKind.EVICT, text, worker, cause="diverged"
     )
 

@@ -58,7 +58,7 @@ def watch(
         silent = workers[0] if len(workers) == 1 else None
         cluster_state = replace(
             cluster_state, partitions=(*cluster_state.partitions, Partition(ends, wall, workers))
-        ).told(
+        ).with_event(
             wall,
             EventKind.PARTITION,
             _text(ends, workers, before),
@@ -69,7 +69,7 @@ def watch(
         view = cluster_state.view
         if silent is not None and silent not in training and view is not None and silent in view.worker_set:
             waits = f"the job waits for {silent}, because it may be the last worker that has the state"
-            cluster_state = cluster_state.told(
+            cluster_state = cluster_state.with_event(
                 wall, EventKind.WAITING, f"{waits}; {evict_hint(silent)}", silent, cause="last-holder"
             )
     opened = cluster_state  # its indexes serve all partitions
@@ -80,7 +80,7 @@ def watch(
             (cause, text), took_s = healed, round(wall - partition.since, 3)
             left = tuple(p for p in cluster_state.partitions if p is not partition)
             event_text = f"{text} after {took_s:.1f} s"
-            cluster_state = replace(cluster_state, partitions=left).told(
+            cluster_state = replace(cluster_state, partitions=left).with_event(
                 wall,
                 EventKind.HEALED,
                 event_text,

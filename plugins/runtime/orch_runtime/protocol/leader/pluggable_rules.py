@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.leader_state import Decide

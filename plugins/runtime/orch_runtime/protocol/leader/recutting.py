@@ -24,7 +24,7 @@ others continue with the larger shards, and either finish the step or fall back 
 from collections.abc import Set
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recutting, amended
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recutting, replace_if_changed
 from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
@@ -53,24 +53,24 @@ def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple
     job, record = cluster_state.job, cluster_state.recutting
     if record is None or job.recut_after_s is None:
         return cluster_state, None
-    if not (workers := workers_in(w for w in cluster_state.living_members if not cluster_state.sends_away(w))):
+    if not (workers := workers_in(w for w in cluster_state.living_members if not cluster_state.must_leave(w))):
         return cluster_state, None
     if cluster_state.view is not None and cluster_state.view.awaits_main:  # fewer shards would not shorten the pause
-        return amended(cluster_state, recutting=replace(record, missing_since=None)), None
+        return replace_if_changed(cluster_state, recutting=replace(record, missing_since=None)), None
     wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
     if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):
         record = replace(record, too_few=record.shards)
-        cluster_state = cluster_state.told(wall, EventKind.RECUT, IRREGULAR.format(shards=record.shards))
+        cluster_state = cluster_state.with_event(wall, EventKind.RECUT, IRREGULAR.format(shards=record.shards))
     wanted = wanted if wanted > record.too_few else record.shards
     if wanted < _requested(cluster_state):
         since = wall if record.missing_since is None else record.missing_since
         if wall < (due := since + job.recut_after_s):
-            return amended(cluster_state, recutting=replace(record, missing_since=since)), due
-    cluster_state = amended(cluster_state, recutting=replace(record, missing_since=None))
+            return replace_if_changed(cluster_state, recutting=replace(record, missing_since=since)), due
+    cluster_state = replace_if_changed(cluster_state, recutting=replace(record, missing_since=None))
     if wanted == _requested(cluster_state):
         return cluster_state, None
     text = f"each batch is now cut into {wanted} shards, for {workers} of {record.workers} workers"
-    return _request(cluster_state, wanted).told(wall, EventKind.RECUT, text), None
+    return _request(cluster_state, wanted).with_event(wall, EventKind.RECUT, text), None
 
 
 def scaled(cluster_state: ClusterState, workers: int) -> ClusterState:
@@ -78,7 +78,7 @@ def scaled(cluster_state: ClusterState, workers: int) -> ClusterState:
     if (record := cluster_state.recutting) is None:
         return cluster_state
     shards = record.shards if cluster_state.job.fixed_shards else workers
-    return amended(cluster_state, recutting=replace(record, workers=workers, shards=shards))
+    return replace_if_changed(cluster_state, recutting=replace(record, workers=workers, shards=shards))
 
 
 def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
@@ -87,7 +87,7 @@ def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> C
         if (fallback := heard.status.fallback) is None:
             continue
         slot, record = cluster_state.slot_of.get(worker), cluster_state.recutting
-        if slot is not None and slot.state is not IncarnationState.GONE and not cluster_state.sends_away(worker):
+        if slot is not None and slot.state is not IncarnationState.GONE and not cluster_state.must_leave(worker):
             cluster_state = replace(cluster_state, draining=(*cluster_state.draining, worker))
         if record is not None and fallback.too_few > record.too_few:
             cluster_state = _rule_out(cluster_state, record, fallback.too_few)
@@ -95,7 +95,7 @@ def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> C
                 f"{worker} ran out of memory with {fallback.too_few} shards: the job returns to {record.shards}, and "
                 f"new workers repeat step {heard.status.global_step}"
             )
-            cluster_state = cluster_state.told(wall, EventKind.RECUT, text, worker, step=heard.status.global_step)
+            cluster_state = cluster_state.with_event(wall, EventKind.RECUT, text, worker, step=heard.status.global_step)
     return cluster_state
 
 

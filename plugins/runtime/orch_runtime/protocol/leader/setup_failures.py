@@ -9,10 +9,10 @@ reports each further death before joining as a set-up failure.
 from collections.abc import Iterator
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, SetupFailure, amended
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, SetupFailure, replace_if_changed
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
-from orch_core.contracts.status import ProcessState
+from orch_runtime.messages.status import ProcessState
 from orch_runtime.protocol.leader import checkpoint_schedule
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.worker.member import EVICTED
@@ -64,7 +64,7 @@ def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Obse
     possible = len(cluster_state.worker_slots) - workers_in(one.failure.worker for one in hopeless)
     if hopeless and possible < cluster_state.job.min_workers:
         cluster_state = give_up(cluster_state, hopeless[0].failure, "too few workers can start", wall)
-    return amended(cluster_state, setup_failures=kept)
+    return replace_if_changed(cluster_state, setup_failures=kept)
 
 
 def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float) -> ClusterState:
@@ -72,7 +72,7 @@ def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float
     if cluster_state.is_ending:
         return cluster_state
     stopped = replace(cluster_state, stop="stopped", deferred_failure=replace(failure, exit_code=1))
-    return stopped.told(wall, EventKind.STOP, f"the job saves its state and ends, because {why}", cause="stopped")
+    return stopped.with_event(wall, EventKind.STOP, f"the job saves its state and ends, because {why}", cause="stopped")
 
 
 def delay_s(cluster_state: ClusterState, slot: SlotId) -> float:
@@ -92,7 +92,7 @@ def _exits(cluster_state: ClusterState, observed: Observed, wall: float) -> Iter
         status = observed.status(report.worker)
         is_in_setup = status is None or (status.main_duties is None and not status.leaving)
         is_new = report.generation == cluster_state.generation and _is_starting(cluster_state, report.worker)
-        if is_new and is_in_setup and not (cluster_state.is_ending or cluster_state.sends_away(report.worker)):
+        if is_new and is_in_setup and not (cluster_state.is_ending or cluster_state.must_leave(report.worker)):
             yield Failure(report.worker, "exit", f"the script ended with exit code {code} before its training", at=wall)
 
 
@@ -111,7 +111,7 @@ def _record(cluster_state: ClusterState, failure: Failure, wall: float) -> Clust
     record = SetupFailure(short, 1 if before is None else before.count + 1)
     records = (*(one for one in cluster_state.setup_failures if one is not before), record)
     text = f"{failure.worker} failed in its set-up, and will be started again: {failure.message}"
-    new = replace(cluster_state, setup_failures=records).told(wall, EventKind.SETUP_FAILED, text, failure.worker)
+    new = replace(cluster_state, setup_failures=records).with_event(wall, EventKind.SETUP_FAILED, text, failure.worker)
     return checkpoint_schedule.order_now(new, wall) if record.count == 1 and new.job.checkpoint else new
 
 

@@ -8,8 +8,8 @@ from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationSt
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import SilentHost
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId, worker_id
-from orch_core.contracts.status import ProcessState
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import ProcessState
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, SILENCE_S, STALE_S, Observed
 
 SILENT_KEPT, REMEMBERED_KEPT = 256, 4096  # in the cluster state, and by the leader; most lost hosts never return

@@ -31,8 +31,8 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation, worker_id
-from orch_core.contracts.status import AgentProgress, Offer, ProcessState
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import AgentProgress, Offer, ProcessState
 from orch_runtime.protocol.leader.bad_hosts import Capacity, is_set_aside, machine_of, set_aside
 from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 
@@ -211,7 +211,7 @@ def _make_room(
         return cluster_state, yielding.agent
     if newest.worker not in cluster_state.draining:
         text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host or device is lost"
-        cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
+        cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).with_event(
             wall, EventKind.DRAIN, text
         )
     return cluster_state, None

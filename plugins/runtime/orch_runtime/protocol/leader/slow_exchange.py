@@ -12,5 +12,5 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     statuses = () if cluster_state.has_slow_exchange else (heard.status for heard in observed.workers.values())
     if (status := next((status for status in statuses if status.slow_exchange), None)) is None:
         return cluster_state
-    told = cluster_state.told(wall, EventKind.SLOW_EXCHANGE, status.slow_exchange, step=status.global_step)
+    told = cluster_state.with_event(wall, EventKind.SLOW_EXCHANGE, status.slow_exchange, step=status.global_step)
     return replace(told, has_slow_exchange=True)

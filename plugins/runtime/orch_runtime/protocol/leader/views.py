@@ -15,7 +15,7 @@ A view is *formed* when each member was in the last formed view or has reported 
 and at least one has reported so. Membership in the last formed view alone is not enough: the only remaining member may
 have just died, and a leaving worker would then exit with the last copy of the state.
 
-A member *leaves* because the cluster state requires it (`ClusterState.sends_away`, after `orch scale` or `orch drain`)
+A member *leaves* because the cluster state requires it (`ClusterState.must_leave`, after `orch scale` or `orch drain`)
 or because it received SIGTERM. After SIGTERM its slot is still wanted, and a new incarnation follows. The worker
 confirms in its status that it is leaving.
 
@@ -55,8 +55,8 @@ from orch_core.contracts.ids import (
     workers_in,
 )
 from orch_core.contracts.job import UNHEARD, JobStatus
-from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.timeouts import scaled
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.admission import joiners, ready
 from orch_runtime.protocol.leader.failure_detector import (
@@ -155,7 +155,9 @@ def next_view(
             if cluster_state.named_checkpoints
             else "start from the beginning, because there is no checkpoint"
         )
-        cluster_state = cluster_state.told(wall, EventKind.LOST, f"{gone}: all workers {then}", cause="optimizer-state")
+        cluster_state = cluster_state.with_event(
+            wall, EventKind.LOST, f"{gone}: all workers {then}", cause="optimizer-state"
+        )
     return cluster_state, change.again
 
 
@@ -253,7 +255,7 @@ def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Add the event that the job is waiting for all workers, unless it is already present."""
     wanted = len(cluster_state.wanted_slots)
     text = f"waiting for all {wanted} workers: the host of one that is missing may have a checkpoint"
-    return cluster_state.waiting(wall, "checkpoint", text)
+    return cluster_state.with_waiting_event(wall, "checkpoint", text)
 
 
 def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
@@ -285,7 +287,7 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
     # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
     # formed.
     leavers = {p.worker for p in cluster_state.places if p.state is IncarnationState.LEAVING}
-    restarting = cluster_state.begins_anew and not leavers.isdisjoint(living)
+    restarting = cluster_state.is_starting_over and not leavers.isdisjoint(living)
     survivors = set() if restarting else set(living).intersection(cluster_state.formed_members)
     restart = False
     if not survivors:
@@ -372,7 +374,7 @@ def _hands_over_until(
         return None
     since = now if heard.leaving_since is None else heard.leaving_since
     until = since + cluster_state.job.grace_s / 4
-    if cluster_state.sends_away(worker):  # it may have waited long for a member that stays
+    if cluster_state.must_leave(worker):  # it may have waited long for a member that stays
         arrivals = (observed.workers[member].phase_since for member in staying if member in observed.workers)
         until = max(since, min(arrivals, default=since)) + HAND_OVER_S
     return until if now < until else None
@@ -509,7 +511,7 @@ def install(
     )
     cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
     text = f"view {number}: {', '.join(workers)} ({reason})"
-    return cluster_state.told(
+    return cluster_state.with_event(
         wall, EventKind.VIEW, text, view=number, step=view.at_step, cause=view.cause.value, workers=workers
     )
 
@@ -535,7 +537,7 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
         if not (first or reported or (not view.fresh and worker in were_formed)):
             return cluster_state
     lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
-    if cluster_state.loses_steps:
+    if cluster_state.may_have_lost_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
         lost, stands = max(0, stands.global_step - begins.global_step), begins
     is_rollback = cluster_state.is_rolling_back  # which has its own event
@@ -549,9 +551,9 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     )
     if lost and not is_rollback:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
-        cluster_state = cluster_state.told(wall, EventKind.LOST, text, view=view.number, cause="last-replica")
+        cluster_state = cluster_state.with_event(wall, EventKind.LOST, text, view=view.number, cause="last-replica")
     text, cause = f"view {view.number} is formed", "complete" if view.slots >= cluster_state.wanted_slot_set else None
-    return cluster_state.told(wall, EventKind.FORMED, text, view=view.number, cause=cause, lost_steps=lost)
+    return cluster_state.with_event(wall, EventKind.FORMED, text, view=view.number, cause=cause, lost_steps=lost)
 
 
 def _begins(status: WorkerStatus) -> TrainingPoint:

@@ -19,11 +19,11 @@ from orch_core.contracts.cluster_state import (
     Failure,
     IncarnationState,
     Slot,
-    amended,
+    replace_if_changed,
 )
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId, slot_and_incarnation, worker_order
-from orch_core.contracts.status import Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.exit_codes import cause_of
 from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.leader.failure_detector import Observed, death_of, end_of, leaves, reached
@@ -51,7 +51,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
             cluster_state = replace(cluster_state, failure=min(failures, key=lambda f: f.at))
     if cluster_state.first_step_at is None:
         firsts = [h.status.first_step_at for h in observed.workers.values() if h.status.first_step_at is not None]
-        cluster_state = amended(cluster_state, first_step_at=min(firsts, default=None))
+        cluster_state = replace_if_changed(cluster_state, first_step_at=min(firsts, default=None))
     step, evaluations = reached(cluster_state, observed)
     if step > cluster_state.reached and wall - cluster_state.reached_at >= REACHED_EVERY_S:
         cluster_state = replace(cluster_state, reached=step, reached_evaluations=evaluations, reached_at=wall)
@@ -92,7 +92,7 @@ def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> Clu
             restarts += _was_failure(known, observed)
         newest[slot] = Slot(slot, worker, IncarnationState.STARTING)
     slots = tuple(sorted(newest.values(), key=lambda p: worker_order(p.worker)))
-    return amended(cluster_state, places=slots, dead=tuple(dead), restarts=restarts)
+    return replace_if_changed(cluster_state, places=slots, dead=tuple(dead), restarts=restarts)
 
 
 def _was_failure(slot: Slot, observed: Observed) -> bool:
@@ -136,7 +136,7 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
             stuck = [s for s in cluster_state.stuck if s.worker == report.worker and s.replaced]
             if not any(s.device for s in stuck):  # `hang_detector` counts those
                 deaths.append(Death(report.worker, report.note.step, report.note.shard, bool(stuck)))
-    return amended(
+    return replace_if_changed(
         _with_last_steps(cluster_state, events, observed).with_events(events),
         finished=finished,
         dead=tuple(w for w in dead if w in relevant),
@@ -159,7 +159,11 @@ def exit_event(report: ProcessReport, cluster_state: ClusterState, wall: float) 
 def _with_last_steps(cluster_state: ClusterState, exits: Iterable[Event], observed: Observed) -> ClusterState:
     """Advance `reached` to the last pass of the members that have died, which is newer than their last statuses."""
     step = max((event.step for event in exits if event.step is not None), default=None)
-    if step is None or cluster_state.loses_steps or step <= (known := reached(cluster_state, observed)).global_step:
+    if (
+        step is None
+        or cluster_state.may_have_lost_steps
+        or step <= (known := reached(cluster_state, observed)).global_step
+    ):
         return cluster_state
     return replace(cluster_state, reached=Step(step + known.evaluations), reached_evaluations=known.evaluations)
 
@@ -180,7 +184,7 @@ def was_sent_away(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Return whether the worker was asked to leave before becoming a member, so that its exit is not a failure."""
     waits = (IncarnationState.STARTING, IncarnationState.READY)
     slot = cluster_state.slot_of.get(worker)
-    return slot is not None and slot.state in waits and cluster_state.sends_away(worker)
+    return slot is not None and slot.state in waits and cluster_state.must_leave(worker)
 
 
 def _poison(cluster_state: ClusterState, observed: Observed) -> Iterable[Failure]:
@@ -216,7 +220,7 @@ def _asked_to_stop(cluster_state: ClusterState, observed: Observed, wall: float)
 
 
 def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
-    return replace(cluster_state, stop=how).told(
+    return replace(cluster_state, stop=how).with_event(
         wall, EventKind.STOP, f"the job ends after its current step ({how})", cause=how
     )
 
@@ -230,7 +234,7 @@ def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState
         if recovery is not None and recovery.view not in known and recovery.cause.is_failure:
             known.add(recovery.view)
             recoveries.append(recovery)
-    return amended(cluster_state, recoveries=tuple(recoveries[-RECOVERIES_KEPT:]))
+    return replace_if_changed(cluster_state, recoveries=tuple(recoveries[-RECOVERIES_KEPT:]))
 
 
 def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
@@ -260,15 +264,17 @@ def _updated_slot(
             why, ended = HAS_LEFT, Ending.LEFT
         if found is not None and found[0].exit_code == EVICTED:
             why, ended = f"evicted: {why}", Ending.EVICTED  # its agent stops reporting it once it has read this
-        return amended(slot, state=IncarnationState.GONE, why=why, ended=ended)
+        return replace_if_changed(slot, state=IncarnationState.GONE, why=why, ended=ended)
     if slot.state in (IncarnationState.MEMBER, IncarnationState.LEAVING) and slot.worker not in members:
         if not (slot.state is IncarnationState.LEAVING or (status is not None and status.leaving)):
-            return amended(
+            return replace_if_changed(
                 slot, state=IncarnationState.GONE, why="removed, because it could not be reached", ended=Ending.EVICTED
             )
         if cluster_state.view is not None and cluster_state.formed != cluster_state.view.number:
-            return amended(slot, state=IncarnationState.LEAVING)  # until the others are known to hold the state
-        return amended(slot, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
+            return replace_if_changed(
+                slot, state=IncarnationState.LEAVING
+            )  # until the others are known to hold the state
+        return replace_if_changed(slot, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
     if slot.worker in members:
         goes = slot.state is IncarnationState.LEAVING or leaves(slot.worker, cluster_state, observed)
         state = IncarnationState.LEAVING if goes else IncarnationState.MEMBER
@@ -277,5 +283,5 @@ def _updated_slot(
     else:
         state = IncarnationState.STARTING
     if (state, host, pid, address) == (slot.state, slot.host, slot.pid, slot.address):
-        return slot  # the usual case, in which even `amended` costs too much
+        return slot  # the usual case, in which even `replace_if_changed` costs too much
     return Slot(slot.id, slot.worker, state, host, pid, address, slot.why, slot.ended)

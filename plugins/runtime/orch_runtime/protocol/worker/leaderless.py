@@ -26,7 +26,7 @@ from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished
 from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_incarnation
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.worker.member import Member
 from orch_runtime.protocol.worker.save_before_exit import STAGGER_S
 from orch_runtime.protocol.worker.tree_gather import TreeGather
@@ -142,8 +142,8 @@ class Leaderless:
             stops: The last step, while the script waits for the answer to ``run.stop()``.
             paused: Whether the script waits for more members.
             saved: Whether a checkpoint has the worker's whole state, after :class:`Save`.
-            is_on_trial: Whether the worker runs updated code that a leader has yet to accept. Such code must not end
-                the job, because the old code may have steps left.
+            is_on_trial: Whether the worker runs updated code that a leader has yet to accept. Such code must not
+                end the job, because the old code may have steps left.
         """
         if is_on_trial and (result is not None or stops is not None):
             result, stops, paused = None, None, True

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Protocol
 
 from orch_core.contracts.ids import Step, WorkerId, worker_order
-from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.catch_up import Joiner
 from orch_runtime.protocol.worker.member import Member

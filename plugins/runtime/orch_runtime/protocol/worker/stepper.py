@@ -12,8 +12,9 @@ state at the start of step s.
        ├───────────────────────────────────────────────────────────────────────────────┘
        └── leave_loops() ──► done: serves State(s) until the end of training is committed ──► End
 
-A view can end during any task. The driver then calls :meth:`lose`, asks again, waits for the next view and repeats what
-is still missing. The shards' contributions are kept meanwhile, so a repeated reduction gives the same bits.
+A view can end during any task. The driver then calls :meth:`lose`, asks again, waits for the next view and
+repeats what is still missing. The shards' contributions are kept meanwhile, so a repeated reduction gives the same
+bits.
 
 Invariants:
 
@@ -62,8 +63,8 @@ from orch_runtime.protocol.worker.stepper_state import (
 from orch_runtime.protocol.worker.view_plan import Plan
 
 PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
-FORMING_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
-APPROACH_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
+VIEW_FORMATION_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
+CATCH_UP_GRACE_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
 REHEARSED = Shard(0)
 WRITES_FROZEN = "@writes frozen"  # names the decision that joiners copy their frozen weights; "@": for this run only
 
@@ -148,7 +149,8 @@ class SaveAlone:
 class LookBack:
     """The task of checking whether workers that have since died saved a checkpoint newer than State(`step`).
 
-    If there is one, exit so that a new incarnation resumes from it. Otherwise call :meth:`Stepper.looked_back`.
+    If there is one, exit so that a new incarnation resumes from it.
+    Otherwise call :meth:`Stepper.looked_back`.
     """
 
     step: Step
@@ -186,7 +188,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Pass:
-    """The task of running the script's forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
+    """The task of running a forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
 
     A rehearsal is a joiner's warm-up pass, whose gradient is discarded. A process's first pass takes several times as
     long as later ones, and a worker that cannot run one (for lack of memory, for example) should die before members
@@ -214,7 +216,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class ApplyBeside:
-    """The task of applying step results that arrived during catch-up, then calling :meth:`Stepper.apply_beside`."""
+    """The task of applying step results from catch-up, then calling :meth:`Stepper.apply_beside`."""
 
     step: Step
     results: Payload
@@ -464,10 +466,10 @@ class Stepper:
 
     def missing(self, step: Step) -> tuple[Shard, ...]:
         """Return this member's shards in `step` that it has not computed yet."""
-        mine = self.dealt(step)
+        own = self.dealt(step)
         if not self._work.computed or step != self.next_step:
-            return mine
-        return tuple(shard for shard in mine if shard not in self._work.computed)
+            return own
+        return tuple(shard for shard in own if shard not in self._work.computed)
 
     def ends(self, *, wanted: bool) -> bool:
         """Return this member's vote, for the open step's barrier, on whether training ends with that step.
@@ -480,7 +482,7 @@ class Stepper:
         return last or self.requests.stop
 
     @property
-    def _all(self) -> tuple[Shard, ...]:
+    def _all_shards(self) -> tuple[Shard, ...]:
         return tuple(Shard(shard) for shard in range(self.shards))
 
     # ---------------------------------------------------------------- what the script's thread does
@@ -493,7 +495,7 @@ class Stepper:
         if self.stage is Stage.BETWEEN and self._boundary.may_end and self.fallback is None and self._is_over():
             return Over()
         if self.catch_up.queue:
-            return self._go_on_beside()
+            return self._next_catch_up_task()
         if self.departure.must_save and (self._may_be_saved or (self.departure.gives_up and self.stage is Stage.DONE)):
             self.departure.must_save = False
             return SaveAlone(self.next_step)
@@ -502,8 +504,8 @@ class Stepper:
             return self._enter_view()
         if self.view.is_linked and self.plan is not None:
             # otherwise no worker could resume from there
-            is_through = self.plan.alone and self._may_be_saved and self._boundary.may_pause
-            return Wait() if is_through else self._next_in_view(self.plan)
+            must_wait = self.plan.alone and self._may_be_saved and self._boundary.may_pause
+            return Wait() if must_wait else self._next_in_view(self.plan)
         if self.stage is Stage.INNER and self._work.ahead:
             return self._begin_pass(self._work.ahead)
         if self.applied is None and self.requests.restore and self.takes_more:
@@ -550,7 +552,7 @@ class Stepper:
             self.over = self.over or "stop"
         return bool(self.over)
 
-    def _go_on_beside(self) -> Task:
+    def _next_catch_up_task(self) -> Task:
         arrived = self.catch_up.queue[0]
         if arrived.state is not None:
             return TakeBeside(arrived.step, self.catch_up.queue.popleft().state)
@@ -564,14 +566,14 @@ class Stepper:
     def _enter_view(self) -> Task:
         assert self.view.offered is not None
         (plan, links), self.view.offered = self.view.offered, None
-        self.view.must_look_back = plan.returns
-        self.plan, self.view.assignments, self.view.has_given = plan, plan.shard_assignments(), False
-        mine = self.missing(self.next_step)
-        self._work.ahead = tuple(shard for shard in self._work.ahead if shard in mine)  # their strategy state is here
+        self.view.must_check_checkpoints = plan.returns
+        self.plan, self.view.assignments, self.view.has_sent_state = plan, plan.shard_assignments(), False
+        own = self.missing(self.next_step)
+        self._work.ahead = tuple(shard for shard in self._work.ahead if shard in own)  # their strategy state is here
         if self.applied is None and plan.me not in plan.without_state:  # the script's own State(0)
             self.applied, self.shards = Step(plan.step - 1), plan.shards
-            self.share.shards = self._all
-        self._note_if_ready()
+            self.share.shards = self._all_shards
+        self._update_readiness()
         lost = plan.lost if self.share.stateful and self.next_step == plan.step else ()
         if lost:
             self._work.summed_in = ViewNumber(0)
@@ -581,11 +583,11 @@ class Stepper:
     def _next_in_view(self, plan: Plan) -> Task:
         """Return the next task in an open view: first serve other members, then catch up, then run the step."""
         step = self.next_step
-        if self.view.must_look_back:
+        if self.view.must_check_checkpoints:
             return LookBack(step)
         if self._has_other_shards(plan):  # a state is complete only at the next batch
             return Open(step) if self._boundary.wants_stop else self._fall_back(plan)
-        if self._owes(plan):
+        if self._must_send(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
             return Give(plan.step, plan.indices_of(plan.informs), plan.indices_of(without), plan.indices_of(lagging))
@@ -614,15 +616,15 @@ class Stepper:
         return Reduce(step, self.view.assignments.dealt(step), plan.index)
 
     def _has_other_shards(self, plan: Plan) -> bool:
-        is_there = self.applied is not None and self.next_step == plan.step
-        return is_there and self.shards != plan.shards and self.stage is not Stage.DONE and not self.over
+        is_at_plan_step = self.applied is not None and self.next_step == plan.step
+        return is_at_plan_step and self.shards != plan.shards and self.stage is not Stage.DONE and not self.over
 
     def _fall_back(self, plan: Plan) -> Task:
         """Adopt the plan's shard count for the open step, and compute nothing more."""
         too_few = 0 if self.fallback is None else self.fallback.too_few
         self._abandon(Fallback(plan.shards, too_few, is_adopted=True))
         self._reshard(Step(plan.step - 1), plan.shards)
-        self._note_if_ready()
+        self._update_readiness()
         return FallBack(plan.step)
 
     def _abandon(self, fallback: Fallback) -> None:
@@ -632,8 +634,8 @@ class Stepper:
         self.catch_up.queue.clear()
         self.catch_up.received = None if self.catch_up.received is None else self.applied
 
-    def _owes(self, plan: Plan) -> bool:
-        if self.view.has_given or plan.me in plan.behind:
+    def _must_send(self, plan: Plan) -> bool:
+        if self.view.has_sent_state or plan.me in plan.behind:
             return False  # a member that was behind has passed on everything before it applied the step
         return bool(plan.informs) or (plan.me == plan.donor and bool(plan.without_state)) or plan.me == plan.feeder
 
@@ -648,8 +650,8 @@ class Stepper:
         if not self.share.stateful or self.share.last_move == (plan.view.number, step) or len(plan.view.members) == 1:
             return ()
         assert self.view.assignments is not None
-        mine = [m for m in self.view.assignments.moves(step) if plan.me in (m.source, m.target)]
-        return tuple(m for m in mine if m.source is not None and m.source != m.target)
+        own = [m for m in self.view.assignments.moves(step) if plan.me in (m.source, m.target)]
+        return tuple(m for m in own if m.source is not None and m.source != m.target)
 
     def _begin_pass(self, missing: Sequence[Shard]) -> Pass:
         self._work.computing, self._work.ahead = missing[0], tuple(missing[1:])
@@ -658,14 +660,14 @@ class Stepper:
     # ---------------------------------------------------------------- results of tasks
 
     def looked_back(self) -> None:
-        """Record that no checkpoint is newer than this worker's state, completing a :class:`LookBack` task."""
-        self.view.must_look_back = False
-        self._note_if_ready()
+        """Record that no checkpoint is newer than this worker's state. See :class:`LookBack`."""
+        self.view.must_check_checkpoints = False
+        self._update_readiness()
 
     def given(self) -> None:
         """Record that everything that the :class:`Give` task asked for has been sent."""
-        self.view.has_given = True
-        self._note_if_ready()
+        self.view.has_sent_state = True
+        self._update_readiness()
 
     def take(
         self,
@@ -688,7 +690,7 @@ class Stepper:
         if not self._is_open():
             return False
         self.go_on_from(step, stateful=stateful, over=over, cut=cut, ended_in=ended_in)
-        self._note_if_ready()
+        self._update_readiness()
         return True
 
     def go_on_from(
@@ -711,7 +713,7 @@ class Stepper:
             self.cut, self.shards = cut.number, cut.shards
         self.applied, self.share.stateful, self.over = Step(step - 1), stateful, over
         self.last_step.ended_in, self.last_step.keeps_sums, self.last_step.shards = ended_in, False, 0
-        self.share.shards = shard_state if stateful else self._all
+        self.share.shards = shard_state if stateful else self._all_shards
         self._work.computed, self._work.ahead, self._work.summed_in = set(), (), ViewNumber(0)
         if step > 0:  # before the first step no optimizer has a state
             self.share.owned = owned or nothing(self.share.owned)
@@ -825,7 +827,7 @@ class Stepper:
             return False
         self.share.shards, self.last_step.ended_in, self.last_step.keeps_sums = shard_state, ended_in, keeps
         self._leave_inner(step, costs, stop=stop, cut=cut)
-        self._note_if_ready()
+        self._update_readiness()
         return True
 
     def apply_beside(
@@ -862,12 +864,12 @@ class Stepper:
         if stop:
             self.over = "stop"
         self.last_step.reassigned = self.view.assignments is not None and self.view.assignments.applied(step, costs)
-        cut = self._cut_after(Resharding(self.cut, self.shards), cut, learns=self._work.learns)
+        cut = self._resharding_after(Resharding(self.cut, self.shards), cut, learns=self._work.learns)
         self.cut = cut.number
         if cut.shards != self.shards:
             self._reshard(step, cut.shards)
 
-    def _cut_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
+    def _resharding_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
         """Return the resharding in effect after a step: the barrier's choice `wanted` if it applies, else `present`."""
         if self.requests.full_shards and not learns:
             return present  # `--shards` can repeat only a change that directly follows a training step
@@ -876,7 +878,7 @@ class Stepper:
     def _reshard(self, step: Step, shards: int) -> None:
         """Change the shard count after `step`, discarding the strategy state and pass durations of the old shards."""
         self.shards, self.share.stateful, self.last_step.reassigned = shards, False, True
-        self.share.shards = self._all
+        self.share.shards = self._all_shards
         self._durations_us.clear()
         if self.view.assignments is not None:
             self.view.assignments.cut(step, shards)
@@ -944,21 +946,22 @@ class Stepper:
     def _is_open(self) -> bool:
         return self.view.is_linked and self.view.offered is None
 
-    def _note_if_ready(self) -> None:
+    def _update_readiness(self) -> None:
         plan = self.plan
-        if plan is None or self.applied is None or self.view.must_look_back or self._has_other_shards(plan):
+        if plan is None or self.applied is None or self.view.must_check_checkpoints or self._has_other_shards(plan):
             return
-        if self.next_step == plan.step and not self._owes(plan):
+        if self.next_step == plan.step and not self._must_send(plan):
             self.view.ready_in = plan.view.number
 
     # ---------------------------------------------------------------- views
 
-    def hear(self, orders: Instructions) -> None:
+    def hear(self, instructions: Instructions) -> None:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
-        self.requests.stop = self.requests.stop or orders.stop
-        self.requests.end_at, self.requests.save, self.requests.restore = orders.end_at, orders.save, orders.restore
-        self.requests.resharding = orders.cut or self.requests.resharding
-        self.requests.full_shards, self.requests.update_hold = orders.full_shards, orders.hold
+        self.requests.stop = self.requests.stop or instructions.stop
+        self.requests.end_at = instructions.end_at
+        self.requests.save, self.requests.restore = instructions.save, instructions.restore
+        self.requests.resharding = instructions.cut or self.requests.resharding
+        self.requests.full_shards, self.requests.update_hold = instructions.full_shards, instructions.hold
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
         """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""
@@ -966,7 +969,7 @@ class Stepper:
 
     def close(self) -> Position:
         """End the current view, and return the frozen position for the next hello. See the module's invariants."""
-        promised = max(1, FORMING_US // self.pass_us) if self.pass_us else 1
+        promised = max(1, VIEW_FORMATION_US // self.pass_us) if self.pass_us else 1
         self._work.ahead = self._work.ahead[:promised]
         self.view.is_linked, self.catch_up.is_closed, self.view.offered = False, True, None
         self.share.settled = not self.share.owned  # known when the next view has begun
@@ -1025,7 +1028,7 @@ class Stepper:
         assert catch_up.received is not None
         assert step == catch_up.received + 1, f"results of step {step} arrived after those of {catch_up.received}"
         catch_up.received, catch_up.ended_in = step, ended_in
-        catch_up.resharding = self._cut_after(catch_up.resharding, cut, learns=learns)
+        catch_up.resharding = self._resharding_after(catch_up.resharding, cut, learns=learns)
         catch_up.queue.append(Arrival(step, results=results))
         return True
 
@@ -1038,10 +1041,10 @@ class Stepper:
 
         It must have applied at least one step and everything received, with nothing in transit for which the members
         would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
-        APPROACH_S one step's results are tolerated.
+        CATCH_UP_GRACE_S one step's results are tolerated.
         """
         catch_up = self.catch_up
         if catch_up.level or catch_up.awaits_epoch or catch_up.began_at is None or catch_up.received is None:
             return
         missing = catch_up.expected - catch_up.received
-        catch_up.level = missing <= 0 or (missing == 1 and now >= catch_up.began_at + APPROACH_S)
+        catch_up.level = missing <= 0 or (missing == 1 and now >= catch_up.began_at + CATCH_UP_GRACE_S)

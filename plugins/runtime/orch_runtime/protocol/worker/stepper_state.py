@@ -36,8 +36,8 @@ class ViewProgress:
     offered: tuple[Plan, Payload] | None = None  # a plan that is not adopted yet, and its links
     is_linked: bool = False  # the newest plan's group is open, whether adopted or only offered
     assignments: ShardAssignments | None = None
-    must_look_back: bool = False  # see `LookBack`
-    has_given: bool = False  # the worker has sent all that other members need from it
+    must_check_checkpoints: bool = False  # see `LookBack`
+    has_sent_state: bool = False  # the worker has sent all that other members need from it
     ready_in: ViewNumber | None = None  # the newest view whose first state it has reached, owing others nothing
 
 

@@ -89,8 +89,8 @@ def summarize_hosts(status: Mapping[str, Any]) -> HostSummary:
         workers = tuple(worker for _, _, worker in of)
         outliers.append(Outliers(name, host, workers, slot_ranges(workers), max(of, key=lambda one: one[0])[1]))
         problems[host][name] = len(workers)
-    calm = [host for host in by_host if host not in problems]
-    hosts = [_host(host, by_host[host], problems[host]) for host in [*problems, *calm]]
+    healthy = [host for host in by_host if host not in problems]
+    hosts = [_host(host, by_host[host], problems[host]) for host in [*problems, *healthy]]
     return HostSummary(dict(Counter(row["state"] for row in rows).most_common()), pass_ms, outliers, hosts)
 
 

@@ -69,8 +69,10 @@ def encode(block: Block) -> bytes:
         names = {name.encode(errors="replace").decode(): column for name, column in block.values.items()}
         return encode(msgspec.structs.replace(block, values=names))
     if b"null" in line:
-        spelt = {name: [x if math.isfinite(x) else str(x) for x in column] for name, column in block.values.items()}
-        line = _encode(msgspec.structs.replace(block, values=spelt))
+        with_strings = {
+            name: [x if math.isfinite(x) else str(x) for x in column] for name, column in block.values.items()
+        }
+        line = _encode(msgspec.structs.replace(block, values=with_strings))
     return line + b"\n"
 
 
@@ -84,9 +86,9 @@ def decode(data: bytes) -> Iterator[Block]:
             block = _decode(line)
         except ValueError:
             with suppress(ValueError):
-                _check(msgspec.json.decode(line, type=_Versioned).version)
+                _check_version(msgspec.json.decode(line, type=_Versioned).version)
             continue
-        _check(block.version)
+        _check_version(block.version)
         if block.step and all(len(column) == len(block.step) for column in (block.time, *block.values.values())):
             yield block
 
@@ -128,6 +130,6 @@ def sliced(block: Block, rows: slice) -> Block:
     return msgspec.structs.replace(block, step=block.step[rows], time=block.time[rows], values=values)
 
 
-def _check(version: int) -> None:
+def _check_version(version: int) -> None:
     if version > VERSION:
         raise ConfigurationError(f"curves in version {version} of their format need a later release of orch")

@@ -1,0 +1,1 @@
+from orch_runtime.curves.file_format import *  # noqa: F403

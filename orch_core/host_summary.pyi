@@ -1,0 +1,1 @@
+from orch_runtime.host_summary import *  # noqa: F403
