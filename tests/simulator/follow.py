@@ -19,7 +19,7 @@ SPARE_BYTES = 2 << 30
 COMPARED_FROM = 512  # bytes; a smaller state is one message
 
 
-class Wish(NamedTuple):
+class CatchUpRequest(NamedTuple):
     """The first message of a follower."""
 
     had: Step | None
@@ -70,11 +70,11 @@ class Feeds:
         for connection in list(self._backlogs):
             self._send(connection)
 
-    def accept(self, connection: Connection, wish: Wish) -> None:
+    def accept(self, connection: Connection, request: CatchUpRequest) -> None:
         if self.drops.outpaced(connection.label.follower):
             connection.send(self.worker, Outpaced())
         else:
-            self._backlogs[connection] = Backlog(lambda: SPARE_BYTES, wish.had)
+            self._backlogs[connection] = Backlog(lambda: SPARE_BYTES, request.had)
 
     def lost(self, connection: Connection) -> None:
         self._backlogs.pop(connection, None)
@@ -179,7 +179,9 @@ class Following:
             self.follower.failed()
             self.worker.later(AGAIN_S, self._ask)
         else:
-            self.worker.later(self.worker.world.latency(), self.link.send, self.worker, Wish(self.follower.had))
+            self.worker.later(
+                self.worker.world.latency(), self.link.send, self.worker, CatchUpRequest(self.follower.had)
+            )
 
     def lost(self, connection: Connection) -> None:
         if connection is self.link:

@@ -23,7 +23,7 @@ from orch_runtime.protocol.worker.stepper import Instructions
 from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.coordinator import Client
 from tests.simulator.device import Device
-from tests.simulator.follow import Feeds, Following, Label, Wish
+from tests.simulator.follow import CatchUpRequest, Feeds, Following, Label
 from tests.simulator.links import Links
 from tests.simulator.local_ranks import LocalRanks, RankLink
 from tests.simulator.main_worker import Setup
@@ -256,7 +256,7 @@ class Worker(Client):
             self._hear(for_workers(payload))
         elif isinstance(payload, Vote):
             self._leaderless.receive(payload, self.world.now)
-        elif isinstance(payload, Wish):
+        elif isinstance(payload, CatchUpRequest):
             self.feeds.accept(connection, payload)
         elif isinstance(connection.label, Label):
             self.following.hear(connection, payload)

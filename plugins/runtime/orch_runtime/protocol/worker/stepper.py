@@ -590,7 +590,8 @@ class Stepper:
         if self._must_send(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
-            return Give(plan.step, plan.indices_of(plan.informs), plan.indices_of(without), plan.indices_of(lagging))
+            behind = plan.indices_of(plan.informs)
+            return Give(plan.step, behind, plan.indices_of(without), plan.indices_of(lagging))
         if self.applied is None:
             return Take(plan.step, plan.index_of(plan.donor))
         if self.stage is Stage.DONE or self.fallback is not None:
