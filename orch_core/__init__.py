@@ -1,7 +1,10 @@
 """orch: fault-tolerant distributed training for PyTorch.
 
-This package holds what plugins are written against. A training script calls ``init``, and may use ``shuffled`` and
-``mixed`` for streams. Those names come from other distributions, on first use: see :mod:`orch_core.forwarding`.
+This package defines the interfaces for plugins. Training scripts use ``init``, ``Run``, ``shuffled`` and ``mixed``,
+which :mod:`orch_core.forwarding` imports from orch's other packages on first use.
+
+Attributes:
+    __version__: The installed version of orch-core.
 """
 
 from orch_core import forwarding

@@ -1,12 +1,7 @@
-"""The gradient sync contract, specialized for :class:`torch.Tensor`, for authors of sync plugins.
+"""The classes for writing a gradient sync strategy, with type annotations for PyTorch tensors.
 
-::
-
-    from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
-
-    class AllReduce(GradientSync):
-        async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
-            return await comm.mean(bucket.grad)
+Attributes:
+    Tensor: The class ``torch.Tensor``, for the type annotations of a strategy.
 """
 
 from typing import TypeAlias

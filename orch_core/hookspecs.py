@@ -1,23 +1,8 @@
-"""The specifications of all hooks that plugins can implement.
+"""The specifications of all hooks that plugins can implement. For an example, see docs/reference/hooks.md.
 
-A plugin is a separate distribution with one entry point, in the group for its kind. The entry point names a module that
-is cheap to import::
-
-    # pyproject.toml of the distribution orch-sync-topk, package orch_sync_topk
-    [project.entry-points."orch.sync"]
-    topk = "orch_sync_topk.plugin"
-
-    # orch_sync_topk/plugin.py
-    from orch_core.hookspecs import hookimpl
-
-    @hookimpl
-    def orch_make_sync(options):
-        from orch_sync_topk.strategy import TopK    # keep heavy imports inside the hook
-        return TopK()
-
-Only the plugins that a job selects by kind and name are loaded, but that may happen in a process that must stay small.
-An implementation may accept any subset of a hook's arguments, by name. Each kind has one factory hook, which the plugin
-must implement. All other hooks are optional.
+A plugin is a package with an entry point, whose group (such as ``orch.sync``) is the plugin's kind. Each kind has one
+factory hook, which the plugin must implement. All other hooks are optional. Import heavy libraries such as torch inside
+the hook, because orch also loads plugins in processes that must stay small.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -45,6 +30,8 @@ if TYPE_CHECKING:
 PROJECT = "orch"
 
 hookspec = pluggy.HookspecMarker(PROJECT)
+#: The decorator that marks a function as a hook. The function has the hook's name, and may omit any of the hook's
+#: arguments. For an example, see docs/reference/hooks.md.
 hookimpl = pluggy.HookimplMarker(PROJECT)
 
 
@@ -59,7 +46,7 @@ def orch_make_consensus(spec: ReplicaSpec, options: Mapping[str, OptionValue]) -
     connections and files in ``start()``, not here.
 
     Args:
-        spec: The replica's id, peers and folder, and the values of `--consensus-opt` as typed.
+        spec: The replica's id, peers and folder, and the values of `--consensus-opt` as strings.
         options: The validated and converted value of every option that ``orch_add_options`` declares.
 
     Returns:
@@ -71,14 +58,24 @@ def orch_make_consensus(spec: ReplicaSpec, options: Mapping[str, OptionValue]) -
 def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | None:
     """Create a gradient sync strategy (group ``orch.sync``, `--sync NAME`).
 
-    Called once per worker process, before its first step. It is also called in the fork server, which only needs the
-    plugin's imports and discards the result.
+    Called once in each worker before its first step. The process from which workers are forked also calls the hook to
+    preload the plugin's imports, and discards the result.
 
     Args:
         options: The validated and converted value of every option that ``orch_add_options`` declares.
 
     Returns:
-        The strategy. None is an error.
+        The strategy. Returning None is an error.
+
+    Example::
+
+        from orch_core.hookspecs import hookimpl
+
+        @hookimpl
+        def orch_make_sync(options):
+            from orch_sync_topk.strategy import TopK
+
+            return TopK(ratio=options["ratio"])
     """
 
 
@@ -93,15 +90,21 @@ def orch_make_guard(options: Mapping[str, OptionValue]) -> Guard | None:
         options: The validated and converted value of every option that ``orch_add_options`` declares.
 
     Returns:
-        The guard. None is an error.
+        The guard. Returning None is an error.
     """
 
 
 @hookspec(firstresult=True)
 def orch_make_observer(options: Mapping[str, OptionValue]) -> Observer | None:
-    """Create a receiver of a job's events (group ``orch.observer``, `--observer NAME`). None is an error.
+    """Create an observer, which receives a job's events (group ``orch.observer``, `--observer NAME`).
 
-    Called in the observer's own process, and before that by the command line to check the converted `options`.
+    Called in the observer's own process. The `orch` command also calls the hook earlier, to check the options.
+
+    Args:
+        options: The validated and converted value of every option that ``orch_add_options`` declares.
+
+    Returns:
+        The observer. Returning None is an error.
     """
 
 
@@ -124,8 +127,8 @@ def orch_make_checkpoint_store(url: str) -> CheckpointStore | None:
 def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
     """Create the telemetry exporter of this process (group ``orch.telemetry``, `--telemetry NAME`).
 
-    Called once, early, in each process of a job. It is also called in the fork server, which never starts the exporter,
-    so start threads and open connections in ``start()``.
+    Called once, early, in each process of a job. The process from which workers are forked also calls the hook, but
+    never starts the exporter. So start threads and open connections only in :meth:`.Exporter.start`.
 
     Args:
         resource: The identity of this process.
@@ -167,7 +170,7 @@ def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentComm
         agent: The command to run on each host.
 
     Returns:
-        The launcher. None is an error.
+        The launcher. Returning None is an error.
     """
 
 
@@ -188,8 +191,8 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 def orch_prepare_program(package: str) -> None:
     """Prepare a worker for an installed program that requires the framework (group ``orch.integration``).
 
-    Called before the program starts, because it may import the framework late. The result is ignored. This hook is not
-    stable.
+    Called before the program starts, because it may import the framework late. The result is ignored. This hook may
+    change in any release.
 
     Args:
         package: The program's top-level package.
@@ -200,7 +203,7 @@ def orch_prepare_program(package: str) -> None:
 def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
     """Make a framework save and resume under `orch torchrun --autosave` (group ``orch.integration``).
 
-    Called in each rank in place of :func:`orch_integrate`. The result is ignored. Like modes, this hook is not stable.
+    Called in each rank in place of :func:`orch_integrate`. The result is ignored. This hook may change in any release.
 
     Args:
         after_import: See :func:`orch_integrate`.
@@ -212,14 +215,14 @@ def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], aut
 def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
     """Find the script that a command such as `accelerate launch` would start (group ``orch.wrapper``).
 
-    Called by the `orch` command if the plugin's name stands in place of a script. Do not import torch in this process.
+    Called by the `orch` command when the user types the plugin's name instead of a script. Do not import torch here.
 
     Args:
         name: The name of the command, which is also the plugin's name.
         args: The command's arguments.
 
     Returns:
-        The script and its settings. None is an error.
+        The script and its settings. Returning None is an error.
     """
 
 
@@ -227,8 +230,8 @@ def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
 def orch_open_dataset(source: Any) -> object | None:
     """Open a source of data, such as a path or a table, as a PyTorch data set (group ``orch.loader``).
 
-    Called in each worker for the source of ``run.loader``, ``run.batches`` and ``run.evaluate``, in all installed
-    plugins until one accepts. orch orders, seeds, divides and resumes the samples, which must be equal on all workers.
+    When a script calls ``run.loader``, ``run.batches`` or ``run.evaluate``, each worker tries the installed plugins
+    until one returns a data set. Return the same samples on every worker: orch shuffles and divides them itself.
 
     Args:
         source: The object that the script has passed as its data set.
@@ -240,15 +243,15 @@ def orch_open_dataset(source: Any) -> object | None:
 
 @hookspec(firstresult=True)
 def orch_make_loader(dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> object | None:
-    """Take over the order and division of a data set (group ``orch.loader``). Prefer :func:`orch_open_dataset`.
+    """Create a loader that orders a data set's samples and divides them among the workers (group ``orch.loader``).
 
-    Called in each worker for every data set that the script gives to its run, in all installed plugins until one
-    accepts it; orch's own come last. The types involved are internal, and may change in any release.
+    For each of the script's data sets, each worker tries the installed plugins until one returns a loader. orch's own
+    plugins are tried last. The types of this hook may change in any release, so prefer :func:`orch_open_dataset`.
 
     Args:
         dataset: The script's data set.
         options: `batch_size`, `seed`, `device`, and the script's other DataLoader arguments.
-        steps: The runtime's `StepDriver`, which has the job's position.
+        steps: The runtime's `StepDriver`, which tracks the current epoch and step.
         prepared: The runtime's `Prepared`, which has the script's models.
 
     Returns:
@@ -268,7 +271,7 @@ def orch_make_command(name: str) -> "click.Command | None":
         name: The name of the command, which is also the plugin's name.
 
     Returns:
-        The command, whose callback returns the exit code. None is an error.
+        The command, whose callback returns the exit code. Returning None is an error.
     """
 
 
@@ -282,7 +285,7 @@ def orch_make_panel(jobs: Sequence[Any]) -> object | None:
         jobs: The selected jobs, as `orch_jobs.Job` objects; at least one.
 
     Returns:
-        Anything that Panel can display. None is an error.
+        Anything that Panel can display. Returning None is an error.
     """
 
 
@@ -299,7 +302,7 @@ def orch_make_live_panel() -> object | None:
 
 @hookspec(firstresult=True)
 def orch_choose_telemetry() -> str | None:
-    """Return the telemetry plugin that feeds this dashboard, or None if it needs none (group ``orch.dashboard``).
+    """Return the name of the telemetry plugin that this dashboard needs, or None (group ``orch.dashboard``).
 
     Called when a command line with `--dashboard` is parsed. `--telemetry` overrides the result.
     """
@@ -330,7 +333,7 @@ def orch_make_leader_rules() -> object | None:
     Called once in each coordinator of such a job. The types involved are internal, and may change in any release.
 
     Returns:
-        The runtime's `Rules`. None is an error.
+        The runtime's `Rules`. Returning None is an error.
     """
 
 
@@ -341,10 +344,10 @@ def orch_make_workers(host: Any) -> object | None:
     Called once in each agent that runs workers. The types involved are internal, and may change in any release.
 
     Args:
-        host: The runtime's `Host`, with the agent's means to start processes.
+        host: The runtime's `Host`, through which the plugin starts processes.
 
     Returns:
-        The runtime's `LocalWorkers`. None is an error.
+        The runtime's `LocalWorkers`. Returning None is an error.
     """
 
 
@@ -353,7 +356,7 @@ def orch_make_workers(host: Any) -> object | None:
 
 @hookspec(firstresult=True)
 def orch_add_options() -> Sequence[Option] | None:
-    """Declare the options that `--sync-opt`, `--guard-opt` or `--consensus-opt` accepts for this plugin.
+    """Declare the options that users can give to this sync, guard, observer or consensus plugin, as in `--sync-opt`.
 
     Called when the command line is parsed, and again in each process that calls the plugin's factory hook.
 
@@ -367,7 +370,7 @@ def orch_count_servers(options: Mapping[str, OptionValue]) -> int | None:
     """Return the number of dedicated servers that this sync strategy needs in addition to the job's workers.
 
     Called once, when the command line is parsed. Servers are workers that compute no gradients;
-    :meth:`GradientSync.owners` decides which parameters they own.
+    :meth:`.GradientSync.owners` decides which parameters they own.
 
     Args:
         options: The converted options, as for ``orch_make_sync``.
@@ -394,12 +397,12 @@ def orch_run_started(job: JobSpec, folder: Path) -> None:
 
 @hookspec
 def orch_view_changed(view: View) -> None:
-    """Notify the plugin that the job's membership has a new view.
+    """Notify the plugin that the *view*, the list of workers that train together, has changed.
 
-    Views arrive in order, each at most once. The agent may miss some. The result is ignored.
+    Views arrive in order, each at most once. A short-lived view may be left out. The result is ignored.
 
     Args:
-        view: The new view, with its members and the reason for the change.
+        view: The new list of workers, with the reason for the change.
     """
 
 

@@ -28,13 +28,13 @@ def split(address: str) -> tuple[str, int]:
 def host_of(address: str) -> str:
     """Return the host of a ``host:port`` address, without brackets and without validating the address.
 
-    Members whose addresses have the same host are treated as running on one machine.
+    Workers whose addresses have the same host are treated as running on one machine.
     """
     return address.rpartition(":")[0].strip("[]")
 
 
 def joined(host: str, port: int) -> str:
-    """Format a host and a port as ``host:port``, with brackets around an IPv6 host. The inverse of :func:`split`."""
+    """Format `host` and `port` as ``host:port``, with brackets around an IPv6 host. The inverse of :func:`split`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

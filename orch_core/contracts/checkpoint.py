@@ -1,4 +1,4 @@
-"""The interface of checkpoint storage plugins: a minimal object store. The core defines the checkpoint format."""
+"""The interface of checkpoint storage plugins, which store bytes and need not know the checkpoint format."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
@@ -7,33 +7,51 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """The metadata of a stored checkpoint, available without reading its tensors."""
+    """The metadata of a stored checkpoint, available without reading its tensors.
+
+    Attributes:
+        name: The checkpoint's name, as `orch checkpoint ls` shows it.
+        step: The training step at which the checkpoint was taken.
+        size: The checkpoint's size in bytes.
+        is_finite: Whether the weights are free of NaN and infinity.
+        is_beginning: Whether a job can resume from this checkpoint.
+        measured: The values from evaluations of these weights, and the values logged after ``loss.backward()``.
+        logged: The values that the forward and backward passes have logged before the checkpoint, such as the loss.
+        reported: The most recent steps before the checkpoint that the guard has reported as suspicious.
+    """
 
     name: str
     step: int
-    size: int = 0  # bytes
-    is_finite: bool = True  # no NaN or infinity in its weights
-    is_beginning: bool = True  # a job can resume from this checkpoint
-    # values from evaluations of this state, or logged in post-backward code
+    size: int = 0
+    is_finite: bool = True
+    is_beginning: bool = True
     measured: Mapping[str, float] = field(default_factory=dict)
-    logged: Mapping[str, float] = field(default_factory=dict)  # values logged by the passes before the checkpoint
-    reported: tuple[int, ...] = ()  # the last steps before it that the guard has reported
+    logged: Mapping[str, float] = field(default_factory=dict)
+    reported: tuple[int, ...] = ()
 
 
 def scheme_of(place: str) -> str:
-    """Return the scheme of a checkpoint URL, which is the name of its storage plugin, or "" for a file system path.
+    """Return the scheme of the checkpoint URL `place`, such as "s3", or "" if `place` is a file system path.
 
-    A path that contains ``://`` after a slash is still a path.
+    The scheme is the name of the storage plugin. A path that contains ``://`` after a slash is still a path.
     """
     scheme, mark, _ = place.partition("://")
     return scheme if mark and "/" not in scheme else ""
 
 
 class CheckpointStore(ABC):
-    """A store of binary objects under slash-separated keys, implemented by checkpoint plugins.
+    """The base class of checkpoint stores, which keep binary objects under keys such as ``a/b.json``.
 
-    Every operation on a single object must be atomic, and durable by the time it returns. Several threads may use a
-    store at once. A plugin returns its store from the hook ``orch_make_checkpoint_store``.
+    Every operation on a single object must be atomic, and durable by the time it returns. Several threads and processes
+    may use a store at once. Raise :class:`.Unreachable` if the storage is temporarily unavailable, and OSError if the
+    storage refuses a request. To write a store, see docs/plugins/README.md.
+
+    Example::
+
+        store.put("run/part.bin", b"weights")
+        assert not store.put_if_absent("run/part.bin", b"other")
+        assert store.get("run/part.bin", 0, 6) == b"weight"
+        assert list(store.list("run/")) == ["run/part.bin"]
     """
 
     @abstractmethod
@@ -42,7 +60,7 @@ class CheckpointStore(ABC):
 
         Args:
             key: The object's key.
-            data: The content, or an iterator of chunks to stream.
+            data: The content, or an iterator of chunks. If the iterator raises an error, the old object must remain.
         """
 
     @abstractmethod
@@ -59,7 +77,7 @@ class CheckpointStore(ABC):
 
     @abstractmethod
     def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
-        """Read an object, or a byte range of it.
+        """Return the content of an object, or a byte range of the content.
 
         Args:
             key: The object's key.
@@ -76,7 +94,7 @@ class CheckpointStore(ABC):
 
     @abstractmethod
     def delete(self, key: str) -> None:
-        """Remove the object with this key. A missing object is not an error."""
+        """Remove the object that is stored under `key`. A missing object is not an error."""
 
     def free(self) -> int | None:
         """Return the free space of the store in bytes, or None if it is unknown or unlimited."""

@@ -1,8 +1,4 @@
-"""The interface of consensus plugins, which replicate one small value that has one fenced writer.
-
-The value is the job's encoded cluster state, called the *document* in this interface. A backend treats it as opaque
-bytes. Raft, etcd, Consul and the Kubernetes API can all provide this interface.
-"""
+"""The interface of consensus plugins, which replicate the state that a job's coordinators share."""
 
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping
@@ -16,26 +12,40 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSpec:
-    """The configuration of one replica, passed to the hook ``orch_make_consensus``.
+    """The configuration of one consensus replica, which the hook ``orch_make_consensus`` receives.
 
-    `peers` lists the replicas that found the group, including this one. If `joins` is true, the group already runs and
-    `peers` lists only this replica. It then never founds a group, and waits with an empty log until a leader adds it
-    with :meth:`ReplicaMembership.add_learner`. Once a group has changed, its members come from the replica's own log.
+    Attributes:
+        id: The id of this replica, such as ``c0``.
+        peers: The ``host:port`` of each initial replica of the group, including this replica. After a membership
+            change, take the members from the replica's own log instead.
+        folder: A folder that only this replica uses, and that survives the replica's restarts.
+        token: The job's secret, which both ends of a connection between replicas must know. Never transmit it.
+        listener: A socket that is bound but not listening yet. If it is None, bind this replica's address in `peers`.
+        options: The values of `--consensus-opt`, as the user has typed them.
+        tls_token: The secret with which to encrypt connections to other hosts, or "" if no encryption is required.
+        joins: Whether the replica joins a running group. If so, `peers` lists only this replica, which must wait with
+            an empty log until the leader calls :meth:`ReplicaMembership.add_learner`.
     """
 
     id: CoordinatorId
-    peers: Mapping[CoordinatorId, str]  # the host:port of each replica for consensus traffic
-    folder: Path  # private to this replica, survives its restarts
-    token: str  # the job's secret: both ends of every stream between replicas must know it
-    listener: socket | None = None  # bound, not listening; None: bind the address in `peers`
+    peers: Mapping[CoordinatorId, str]
+    folder: Path
+    token: str
+    listener: socket | None = None
     options: Mapping[str, str] = field(default_factory=dict)
-    tls_token: str = ""  # the token, if connections to replicas on other hosts must be encrypted
-    joins: bool = False  # only for backends that implement `ReplicaMembership`
+    tls_token: str = ""
+    joins: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A version of the encoded cluster state that is durable on a majority of replicas."""
+    """A version of the encoded cluster state that is durable on a majority of replicas.
+
+    Attributes:
+        document: The encoded cluster state.
+        term: The election term in which this version was written.
+        index: The position of this version in the replicated log.
+    """
 
     document: bytes
     term: Term
@@ -44,35 +54,50 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class ConsensusStatus:
-    """One replica's local knowledge of its role, the leader and the other replicas.
+    """What one replica knows about its own role, the leader and the other replicas.
 
-    `quorum` is true if the replica is currently in contact with a majority, counting itself. `voters` and
-    `learners` are the newest configuration that the replica knows, which may not be committed yet. Both are empty if
-    the backend does not implement :class:`ReplicaMembership`, or if the replica has not been added to a group yet.
+    Attributes:
+        id: The id of this replica.
+        role: "leader", "follower" or "candidate" for a voter; otherwise "learner", "joining", "refused" or "removed".
+        term: The replica's current election term.
+        leader: The id of the leader, or None if no leader is known.
+        quorum: Whether the replica is in contact with a majority of the voters, counting itself.
+        commit_index: The position of the newest committed entry in the log.
+        last_commit_s: The duration of the last commit in seconds, if known.
+        unheard: The replicas that have not responded to the leader for a second. Only the leader sets this field.
+        refused: The replicas that may not vote because they have lost their logs, possibly including this replica.
+        missing: The replicas that this replica is waiting for, because a new group needs all its replicas to start.
+        voters: The voting replicas in the newest known configuration, which may not be committed yet. Empty if the
+            backend lacks :class:`ReplicaMembership`, or if this replica has not been added to a group yet.
+        learners: The replicas that receive the log but do not vote, in the same configuration as `voters`.
     """
 
     id: CoordinatorId
-    role: str  # "leader" | "follower" | "candidate"; without a vote: "learner" | "joining" | "refused" | "removed"
+    role: str
     term: Term
     leader: CoordinatorId | None
     quorum: bool
     commit_index: int = 0
-    last_commit_s: float | None = None  # duration of the last commit, seconds
-    unheard: tuple[CoordinatorId, ...] = ()  # on a leader: voters and learners that have not responded for a second
-    refused: tuple[CoordinatorId, ...] = ()  # replicas, possibly this one, that lost their log and may not vote
-    missing: tuple[CoordinatorId, ...] = ()  # replicas that this one waits for, because a first start needs all
+    last_commit_s: float | None = None
+    unheard: tuple[CoordinatorId, ...] = ()
+    refused: tuple[CoordinatorId, ...] = ()
+    missing: tuple[CoordinatorId, ...] = ()
     voters: tuple[CoordinatorId, ...] = ()
-    learners: tuple[CoordinatorId, ...] = ()  # replicas that receive the log but do not vote
+    learners: tuple[CoordinatorId, ...] = ()
 
 
 class Leadership(ABC):
-    """One term's right to write the cluster state, returned by :meth:`Consensus.lead`.
+    """The leader's right to write the cluster state during one election term.
 
-    A leadership can end at any time and is never renewed; call ``lead`` again to get a new one.
+    A leadership can end at any time and is never renewed. Call :meth:`Consensus.lead` again to get a new leadership.
+
+    Attributes:
+        term: The election term in which this replica leads.
+        document: The newest committed cluster state when the leadership began, or None if nothing was committed yet.
     """
 
     term: Term
-    document: bytes | None  # the newest committed value when the leadership began, or None if there was none
+    document: bytes | None
 
     @abstractmethod
     async def commit(self, document: bytes) -> None:
@@ -92,14 +117,13 @@ class Leadership(ABC):
         """Wait until this leadership has ended."""
 
     async def resign(self) -> None:
-        """Hand leadership to another replica, if there is one, because only other replicas can reach this one.
+        """Begin to hand leadership to another replica, and return immediately. The default does nothing.
 
-        Returns immediately; :meth:`lost` returns when the leadership has ended. The default does nothing, so a backend
-        without this ability keeps leading.
+        orch calls this method when the other replicas can reach the leader, but the job's other processes cannot.
         """
 
     async def replace(self, replica: CoordinatorId) -> None:
-        """Allow a new replica with an empty log to take over the id and the vote of one whose log is lost for good.
+        """Allow a new replica with an empty log to take over the id and the vote of a replica that has lost its log.
 
         Returns once that decision is durable on a majority.
 
@@ -114,13 +138,30 @@ class Leadership(ABC):
 
 
 class Consensus(ABC):
-    """One replica of a consensus backend. All methods are called from one asyncio event loop.
+    """The base class of consensus backends. Each object is one replica, and runs in one of the job's coordinators.
+
+    The replicas agree on one small byte string, the *document*, which only the current leader may write. The document
+    encodes the cluster state, such as the list of workers. A backend never needs to decode it.
 
     A coordinator calls :meth:`start`, then runs :meth:`watch` and :meth:`lead` concurrently, and finally calls
-    :meth:`close`.
+    :meth:`close`. All calls come from one asyncio event loop.
+
+    Attributes:
+        encrypts: Set this to True if the backend encrypts its connections with :attr:`ReplicaSpec.tls_token`. Otherwise
+            a job on several hosts needs `--insecure`.
+
+    Example::
+
+        async def commit_once(replica, document):
+            await replica.start()
+            try:
+                leadership = await replica.lead()
+                await leadership.commit(document)
+            finally:
+                await replica.close()
     """
 
-    encrypts = False  # True if the backend honours `ReplicaSpec.tls_token`; otherwise several hosts need --insecure
+    encrypts = False
 
     @abstractmethod
     async def start(self) -> None:
@@ -157,9 +198,9 @@ class Consensus(ABC):
 class ReplicaMembership(ABC):
     """An optional interface of a :class:`Consensus` object, for changing the set of replicas while the group runs.
 
-    Call these methods on the leader, one at a time and between two commits. None of them waits for a slow or dead
-    replica. Each is idempotent, and raises LeadershipLost if this replica is not the leader or stops being it; a change
-    may then still be committed later. The id of a removed replica must not be used again, but its address may be.
+    Call these methods on the leader, one at a time and between two commits. The methods are idempotent, and never wait
+    for a slow or dead replica. They raise :class:`.LeadershipLost` if this replica is not the leader or loses
+    leadership; the change may then still be committed later. You may reuse a removed replica's address, but not its id.
     """
 
     @abstractmethod
@@ -168,7 +209,7 @@ class ReplicaMembership(ABC):
 
         Args:
             replica: The id of a replica that was or will be started with `ReplicaSpec.joins`.
-            address: Its host:port for consensus traffic.
+            address: The new replica's ``host:port`` for consensus traffic.
 
         Raises:
             ConfigurationError: `replica` is already a member at another address.
@@ -176,7 +217,7 @@ class ReplicaMembership(ABC):
 
     @abstractmethod
     async def promote(self, replica: CoordinatorId) -> None:
-        """Make a learner a voter, and return once that change is committed.
+        """Make the learner `replica` a voter, and return once that change is committed.
 
         Raises:
             ConfigurationError: `replica` is not a member, has not caught up, or has not responded recently.
@@ -184,7 +225,7 @@ class ReplicaMembership(ABC):
 
     @abstractmethod
     async def remove(self, replica: CoordinatorId) -> None:
-        """Remove a voter or a learner, and return once that change is committed.
+        """Remove the voter or learner `replica`, and return once that change is committed.
 
         Raises:
             ConfigurationError: `replica` is the leader itself (call :meth:`transfer` first), or the remaining voters
@@ -193,7 +234,7 @@ class ReplicaMembership(ABC):
 
     @abstractmethod
     async def transfer(self, replica: CoordinatorId) -> None:
-        """Begin to transfer leadership to a voter, and return without waiting for the result.
+        """Begin to transfer leadership to the voter `replica`, and return without waiting for the result.
 
         If the transfer succeeds, :meth:`Leadership.lost` returns. Otherwise this replica continues to lead.
 

@@ -29,13 +29,15 @@ class PluginError(ConfigurationError):
 
 
 class LoopError(ConfigurationError):
-    """A use of ``epochs``, ``batches`` or a batch that cannot produce the same weights on all workers."""
+    """An error for a training loop that uses orch in a way that cannot give the same weights on all workers."""
 
 
 class NeedsTorchrun(ConfigurationError):
-    """A refusal of a feature that `orch run` does not support, but `orch torchrun` does.
+    """An error for a script that uses a feature which `orch torchrun` supports, but `orch run` does not.
 
-    `processes` is the number of processes that the script asks for, or 0 if any number will do.
+    Args:
+        message: The text to show to the user.
+        processes: The number of processes that the script requires, or 0 if any number works. Also an attribute.
     """
 
     def __init__(self, message: str, processes: int = 0) -> None:
@@ -56,13 +58,20 @@ class LeadershipLost(OrchError):
 
 
 class ViewBroken(OrchError):
-    """An internal signal that the current view's communication group is closed. It never reaches a script."""
+    """An internal signal that the connections between the current workers are closed. It never reaches a script."""
 
 
 class BadStep(OrchError):
-    """The error with which the guard ends a job, because of a step or of weights that are not finite.
+    """The error that ends a job when the guard plugin rejects a step, or when the weights contain NaN or infinity.
 
-    `shard` and `samples` are those at fault, if known. `remedy` has options of `orch run` that get past the step.
+    Every argument except `message` is also an attribute of the error.
+
+    Args:
+        message: The text to show to the user.
+        step: The number of the bad step.
+        shard: The index of the shard (micro-batch) at fault, if known.
+        samples: The indices of the samples at fault, if known.
+        remedy: The options of `orch run` with which a resumed job can get past the step.
     """
 
     def __init__(
@@ -78,4 +87,4 @@ class BadStep(OrchError):
 
 
 class StrategyError(OrchError):
-    """A violation of the gradient sync contract by a strategy."""
+    """An error for a sync strategy that breaks a rule of :class:`~orch_core.dataplane.GradientSync`."""

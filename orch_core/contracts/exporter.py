@@ -1,7 +1,4 @@
-"""The interfaces of telemetry and dashboard plugins.
-
-The core records telemetry through the OpenTelemetry API, and an exporter plugin installs the providers behind it.
-"""
+"""The interfaces of telemetry and dashboard plugins."""
 
 import threading
 from abc import ABC, abstractmethod
@@ -13,21 +10,46 @@ from orch_core.contracts.ids import JobName
 
 @dataclass(frozen=True, slots=True)
 class ProcessResource:
-    """The identity of a process that sends telemetry, exported as OpenTelemetry resource attributes."""
+    """The identity of a process that sends telemetry, exported as OpenTelemetry resource attributes.
+
+    Attributes:
+        job: The job's name.
+        process: The process's name, such as "w2.3", "c0" or "agent".
+        role: The kind of process: "worker", "coordinator" or "agent".
+        host: The name of the host on which the process runs.
+    """
 
     job: JobName
-    process: str  # "w2.3", "c0", "agent"
-    role: str  # "worker" | "coordinator" | "agent"
+    process: str
+    role: str
     host: str
 
 
 class Exporter(ABC):
-    """A plugin object that installs the OpenTelemetry providers of one process and exports their data.
+    """The base class of telemetry exporters, which install a process's OpenTelemetry providers and export their data.
 
-    Training must never depend on an exporter: it uses bounded buffers and counts what it drops.
+    An exporter must never block training, so use bounded buffers and count the data that you drop. Create threads,
+    connections and random values in :meth:`start`, because orch may fork the process after calling the constructor.
+    `orch plugins new telemetry NAME` writes a complete exporter.
 
-    An exporter may be created in one process and started in another, because the fork server creates one to preload its
-    imports. So create threads, connections and random values in :meth:`start`, not in the constructor.
+    Example::
+
+        from opentelemetry.metrics import NoOpMeter
+        from orch_core import telemetry
+
+        class PrintAtExit(Exporter):
+            def start(self):
+                telemetry.listen(self)
+
+            def meter_for(self, sender):
+                return NoOpMeter("orch")  # discard the workers' metrics
+
+            def forget(self, sender):
+                pass
+
+            def close(self, timeout_s):
+                for span in telemetry.drain():
+                    print(span.name)
     """
 
     @abstractmethod
@@ -48,9 +70,14 @@ class Exporter(ABC):
 
 
 class Dashboard(ABC):
-    """A plugin object that serves a job's live web page. It lives in the agent, so heavy work needs a process."""
+    """The base class of dashboards, which serve a job's live web page. For an example, see docs/plugins/README.md.
 
-    #: A message to show the user after `start`, for example that the requested port was taken.
+    The object lives in the agent, the process that supervises a host's workers. Do heavy work in a separate process.
+
+    Attributes:
+        note: A message that orch shows after :meth:`start`, for example that the requested port was in use.
+    """
+
     note: str = ""
 
     @abstractmethod
@@ -65,21 +92,21 @@ class Dashboard(ABC):
         """
 
     def receiver(self) -> str:
-        """Return the endpoint (http://HOST:PORT) to which the job's processes send OTLP over gRPC, or "" for none."""
+        """Return the ``http://HOST:PORT`` to which the job's processes send OTLP over gRPC, or "" for none."""
         return ""
 
     def receiver_for_hosts(self) -> str:
         """Return the OTLP endpoint for processes on other hosts that `orch run --on` started, or "" for none.
 
-        An https://HOST:PORT endpoint requires a certificate of the job
-        (:mod:`orch_core.network.certificate_authority`). An http://HOST:PORT endpoint requires the job's token as
-        ``authorization: Bearer``, which exposes the token, so agents warn of it. If the job's coordinators move,
+        An ``https`` endpoint requires a certificate of the job
+        (:mod:`orch_core.network.certificate_authority`). An ``http`` endpoint requires the job's token as
+        ``authorization: Bearer``, which exposes the token, so orch prints a warning. If the job's coordinators move,
         senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
         """
         return ""
 
     def receive_at(self, host: str) -> None:
-        """Set the address at which other hosts reach this one, for `receiver_for_hosts`. Called before `start`."""
+        """Store `host`, the address at which other hosts reach this host. orch calls this before :meth:`start`."""
 
     def show_all_jobs(self) -> None:
         """Let the user who starts this dashboard see their other jobs, too. `orch dashboard` calls it before `start`.
@@ -88,20 +115,20 @@ class Dashboard(ABC):
         """
 
     def alert_settings(self) -> str:
-        """Return the text with which a dashboard on another host would send the same alerts. It may contain secrets.
+        """Return the alert configuration as text for :meth:`stand_in` on another host. The text may contain secrets.
 
-        Called about once per second while the dashboard runs on the submitting host.
+        orch calls this about once per second while the dashboard runs on the host that submitted the job.
         """
         return ""
 
     def stand_in(self, alert_settings: str) -> None:
-        """Prepare to replace the dashboard of the submitting host, whose `alert_settings` are given.
+        """Prepare to replace the dashboard of the host that submitted the job, with that dashboard's `alert_settings`.
 
-        Called before `start`, on a worker's host. Other users may share that host, so the page must ask for a token
-        even on loopback.
+        orch calls this before :meth:`start`, on a worker's host. Other users may share that host, so the page must ask
+        for a token even on loopback.
 
         Raises:
-            PluginError: This dashboard cannot do that.
+            PluginError: This dashboard cannot move to another host. The default implementation always raises this.
         """
         raise PluginError("this dashboard runs only on the submitting host")
 

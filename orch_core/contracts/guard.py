@@ -17,13 +17,21 @@ StepRanges = tuple[tuple[int, int], ...]  # the first and the last step of each 
 
 @dataclass(frozen=True, slots=True)
 class ShardReport:
-    """The measurements of one shard of a training step."""
+    """The measurements of one shard (micro-batch) of a training step.
+
+    Attributes:
+        shard: The shard's index, counted from 0.
+        weight: The shard's weight in the mean over the batch. The weights of a step add up to 1.
+        loss: The shard's loss. None if no loss was logged, or after an overflow under a GradScaler.
+        gradient_norm: The norm of the shard's unscaled gradient. None after an overflow under a GradScaler.
+        values: The values that the script has logged for this shard, and the results of :meth:`Guard.measure`.
+    """
 
     shard: Shard
-    weight: float  # its fraction of the batch's mean; the weights of a step add up to 1
-    loss: float | None  # None if the pass has logged none, or if it has overflowed under a GradScaler
-    gradient_norm: float | None  # without the loss scale; None after such an overflow
-    values: Mapping[str, float]  # what the pass has logged, and the results of `Guard.measure`
+    weight: float
+    loss: float | None
+    gradient_norm: float | None
+    values: Mapping[str, float]
 
     @property
     def is_finite(self) -> bool:
@@ -32,18 +40,24 @@ class ShardReport:
 
     @property
     def why_not_finite(self) -> str:
-        """A clause that names the value which is not finite, for a message."""
+        """A text such as "the loss is nan", for a message about a shard whose :attr:`is_finite` is false."""
         is_loss = not math.isfinite(self.loss or 0.0)
         return f"the loss is {self.loss}" if is_loss else f"the gradient norm is {self.gradient_norm}"
 
 
 @dataclass(frozen=True, slots=True)
 class StepReport:
-    """The measurements of a training step. They are equal on all workers, whichever worker computed a shard."""
+    """The measurements of a training step. They are equal on all workers, whichever worker computed a shard.
+
+    Attributes:
+        step: The number of the step.
+        size: The number of samples in the global batch.
+        shards: A report for each shard whose weight is not 0, in shard order.
+    """
 
     step: GlobalStep
-    size: int  # the number of samples in the batch
-    shards: Sequence[ShardReport]  # in ascending order, without those of weight 0
+    size: int
+    shards: Sequence[ShardReport]
 
     @property
     def loss(self) -> float | None:
@@ -57,51 +71,68 @@ class StepReport:
 
 
 class Action(StrEnum):
-    """The treatment of a step to which a guard objects."""
+    """What orch does with a training step that a guard has found suspicious.
 
-    REPORT = "report"  # apply the step, and add an event
-    SKIP = "skip"  # leave weights, optimizer state and buffers unchanged, and add an event
-    STOP = "stop"  # fail the job before the step is applied
+    Attributes:
+        REPORT: Apply the step, and add an event to the job's history.
+        SKIP: Leave the weights, the optimizer state and the buffers unchanged, and add an event to the job's history.
+        STOP: Fail the job before the step is applied.
+    """
+
+    REPORT = "report"
+    SKIP = "skip"
+    STOP = "stop"
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A guard's objection to a step."""
+    """A guard's decision about a suspicious training step.
+
+    Attributes:
+        action: Whether to report the step, skip the step or stop the job.
+        reason: A text for the message to the user, such as "the loss is 31.2".
+        shard: The index of the shard at fault, if known. The message then lists that shard's samples.
+        remedy: The options of `orch run` that orch suggests for resuming after a stop. By default, `--skip-steps STEP`.
+    """
 
     action: Action
-    reason: str  # a clause such as "the loss is 31.2"
-    shard: int | None = None  # the shard whose samples the message names
-    remedy: tuple[str, ...] = ()  # options of `orch run` that get past a stop; by default `--skip-steps STEP`
+    reason: str
+    shard: int | None = None
+    remedy: tuple[str, ...] = ()
 
 
 class Guard(ABC):
-    """A rule against bad training steps, which a plugin returns from the hook ``orch_make_guard``.
+    """The base class of guards, which check each training step before the optimizer applies it.
 
-    Every worker calls its own instance, and all must reach the same verdict. So a guard keeps nothing in its
-    attributes that changes, and reads no clock, file or random number.
+    Every worker calls its own instance, and all workers must reach the same verdict. So a guard must not change its
+    attributes, or read a clock, a file or a random number. For an example, see docs/reference/guard.md.
+
+    Attributes:
+        max_skips: The number of consecutive steps that may be skipped. The job fails instead of skipping more.
+        stops_on_non_finite_weights: Whether the job fails when its weights contain NaN or infinity. If True, a
+            non-finite step also cannot change the sync strategy's state or make running averages non-finite.
+        non_finite_remedy: The options of `orch run` that orch suggests after non-finite weights have stopped the job.
     """
 
-    max_skips = 10  # the job stops instead of skipping more steps than this in a row
-    #: Whether the job stops once its weights are not finite. If so, a non-finite step that is not skipped also changes
-    #: neither the sync strategy's state nor, if they would become non-finite, the model's running averages.
+    max_skips = 10
     stops_on_non_finite_weights = True
-    non_finite_remedy: tuple[str, ...] = ()  # as `Verdict.remedy`, for that stop
+    non_finite_remedy: tuple[str, ...] = ()
 
     def measure(self, gradients: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return further values for :attr:`ShardReport.values`, after the backward pass over one shard.
 
         Args:
             gradients: The shard's gradients by parameter name, with any loss scale. Do not change or keep them. With
-                ``--procs-per-worker`` they are one process's local shards, and the results of all processes are added.
+                ``--procs-per-worker`` they are this process's parts, and orch adds up the results of all processes.
 
         Returns:
-            Tensors with one element, by name. Leave them on the device: orch reads them without waiting for it.
+            Tensors with one element, by name. Leave them on the device: orch reads them asynchronously.
         """
         return {}
 
     @abstractmethod
     def judge(self, report: StepReport, history: dict[str, Any]) -> Verdict | None:
-        """Return an objection to a step that is about to be applied, or None if there is none.
+        """Check a step before it is applied. Return a verdict if the step is suspicious, and otherwise None.
 
         Args:
             report: The step's measurements.
@@ -119,7 +150,7 @@ class Finding:
     text: str
     shard: Shard | None = None
     samples: tuple[int, ...] = ()
-    worker: WorkerId | None = None  # which has computed the shard, if that is known
+    worker: WorkerId | None = None  # the worker that has computed the shard, if that is known
 
 
 def parse_steps(text: str) -> StepRanges:

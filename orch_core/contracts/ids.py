@@ -1,7 +1,15 @@
-"""Identifiers and counters, each with its own type so that, for example, a step cannot pass for a view number.
+"""Identifiers and counters. Each has its own type, so that a type checker notices when two are mixed up.
 
-A worker id consists of a slot and an incarnation number: ``w2.3`` is the third process in slot ``w2``. Ids are never
-reused. ``s0.1`` is a server, a worker that computes no gradients as long as other workers do.
+Attributes:
+    JobName: The type of a job's name, which is a string.
+    CoordinatorId: The type of a coordinator's id, a string such as ``c0``.
+    WorkerId: The type of a worker's id, a string such as ``w2.3``: the third process (*incarnation*) in the position
+        (*slot*) ``w2``. Ids are never reused. The ids of dedicated parameter servers begin with ``s``.
+    GlobalStep: The type of a training step's number, an integer. Evaluations do not count as steps.
+    Shard: The type of a micro-batch's index within the global batch, counted from 0.
+    Term: The type of an election term's number, an integer that grows with each new leader, as in Raft.
+    SUBMITTER: The id of the agent on the host where the user has typed `orch run --on`.
+    LARGE_JOB: The number of workers above which orch sends less telemetry, and displays group the workers by host.
 """
 
 import functools
@@ -16,19 +24,19 @@ SlotId = NewType("SlotId", str)
 WorkerId = NewType("WorkerId", str)
 
 Step = NewType("Step", int)  # a protocol step, from 0: any joint exchange, including evaluations and updates
-GlobalStep = NewType("GlobalStep", int)  # training steps as users count them: see `Cursor.global_step`
-Shard = NewType("Shard", int)  # the index of a micro-batch within the global batch, from 0
+GlobalStep = NewType("GlobalStep", int)
+Shard = NewType("Shard", int)
 ViewNumber = NewType("ViewNumber", int)  # from 1, only grows
-Term = NewType("Term", int)  # Raft's, or whatever fences the writer of another backend
+Term = NewType("Term", int)
 
 MAIN = SlotId("w0")  # the slot of the main worker: see `run.is_main`
-SUBMITTER = AgentId("submitter")  # the agent that `orch run --on` leaves on the submitting host
-BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that has State(0)
+SUBMITTER = AgentId("submitter")
+BEFORE_FIRST_STEP = Step(-1)  # the last applied step of a worker that still has the initial training state
 
-LARGE_JOB = 64  # with more slots, the control plane and telemetry send less, and displays summarize by host
+LARGE_JOB = 64
 _WORKER = re.compile(r"([ws]\d+)\.(\d+)")
-_IDS_CACHED = 16_384  # far more than a job has at a time: a scan of all would empty a smaller cache
-_LAST = 1_000_000  # servers come after all other workers
+_ID_CACHE_SIZE = 16_384  # far more than a job has at a time: a scan of all would empty a smaller cache
+_SERVER_SORT_OFFSET = 1_000_000  # servers come after all other workers
 
 
 def worker_id(slot: SlotId, incarnation: int) -> WorkerId:
@@ -36,7 +44,7 @@ def worker_id(slot: SlotId, incarnation: int) -> WorkerId:
     return WorkerId(f"{slot}.{incarnation}")
 
 
-@functools.lru_cache(_IDS_CACHED)
+@functools.lru_cache(_ID_CACHE_SIZE)
 def slot_and_incarnation(worker: WorkerId) -> tuple[SlotId, int]:
     """Split a worker id into its slot and incarnation number: ``"w2.3"`` gives ``("w2", 3)``.
 
@@ -55,7 +63,7 @@ def process_name(worker: WorkerId, local_rank: int | None) -> str:
 
 
 def worker_and_local_rank(name: str) -> tuple[WorkerId, int]:
-    """Split the result of :func:`process_name`. Raises ValueError if the local rank is not a number."""
+    """Split a name such as ``w2.3:1`` into the worker id and the local rank. Raises ValueError for a bad rank."""
     worker, _, local_rank = name.partition(":")
     return WorkerId(worker), int(local_rank or 0)
 
@@ -70,11 +78,11 @@ def workers_in(workers: Iterable[WorkerId]) -> int:
     return sum(not is_server(worker) for worker in workers)
 
 
-@functools.lru_cache(_IDS_CACHED)
+@functools.lru_cache(_ID_CACHE_SIZE)
 def worker_order(worker: WorkerId) -> tuple[int, int]:
     """Return a key that sorts worker ids by slot number, then incarnation, with servers last."""
     slot, incarnation = slot_and_incarnation(worker)
-    return int(slot[1:]) + _LAST * is_server(slot), incarnation
+    return int(slot[1:]) + _SERVER_SORT_OFFSET * is_server(slot), incarnation
 
 
 # Former names, which released plugins import.

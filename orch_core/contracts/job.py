@@ -18,7 +18,7 @@ DEFAULT_CHECK_EVERY = 100
 DEFAULT_KEEP_OLDER = 4
 SAVED_STATE = "cluster-state.json"  # in the folder of an agent whose coordinator can move
 NEWEST = "newest"  # a placeholder for a checkpoint name: the newest checkpoint that a worker finds
-UNHEARD = "unheard"  # like NEWEST, but only of this run, which may have written one that no leader knows of
+UNHEARD = "unheard"  # like NEWEST, but limited to this run's checkpoints, including any that no leader has recorded
 
 
 def read_interval(text: str) -> tuple[int, float]:
@@ -38,7 +38,17 @@ def read_interval(text: str) -> tuple[int, float]:
 
 
 class JobStatus(StrEnum):
-    """The status of a job. FINISHED, STOPPED, FAILED and INTERRUPTED are final and appear in the summary."""
+    """The status of a job.
+
+    Attributes:
+        STARTING: Training has not begun yet.
+        RUNNING: The job has enough workers to train.
+        WAITING: Training is paused because the job has too few workers.
+        FINISHED: Training has completed.
+        STOPPED: The job was ended early on request, for example by `orch stop`.
+        FAILED: An error has ended the job.
+        INTERRUPTED: A signal, such as SIGTERM or Ctrl-C, has ended the job.
+    """
 
     STARTING = "starting"
     RUNNING = "running"
@@ -56,7 +66,7 @@ class JobStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """The settings of a job that `orch run --on` has submitted, from which any of its hosts can create its launcher."""
+    """The settings of a job on several hosts. Any of the hosts can create the job's launcher from these settings."""
 
     backend: str  # the name of the launcher plugin; "": the user starts a command on each host
     target: str = ""  # the text after the colon: `h1,h2` in `ssh:h1,h2`
@@ -78,13 +88,13 @@ class ClusterSpec:
         return f"{self.backend}:{self.target}" if self.target else self.backend
 
     def is_of_another(self, scheduler_job: str) -> bool:
-        """Return whether both this job's `scheduler_job` and the given one are known, and differ."""
+        """Return whether this job is known to belong to a different scheduler job (as in Slurm) than the given one."""
         return bool(self.scheduler_job and scheduler_job) and self.scheduler_job != scheduler_job
 
 
 @dataclass(frozen=True, slots=True)
 class CodeVersion:
-    """The stored Python files that a job's workers run, whatever happens to the files on the disk."""
+    """A snapshot of the project's Python files. Workers run the snapshot, so later edits do not affect the job."""
 
     digest: str  # the SHA-256 of their archive in the job's folder
     commit: str = ""  # the git commit that was checked out when they were stored; they may differ from it
@@ -104,66 +114,128 @@ class StartOptions:
 
 @dataclass(frozen=True, slots=True)
 class JobSpec:
-    """The settings with which a job was started, including every setting of orch that affects the trained weights."""
+    """The settings with which a job was started, including every setting of orch that affects the trained weights.
+
+    Attributes:
+        name: The name of the job and of its folder.
+        seed: The seed of all random numbers.
+        shards: The initial number of shards (micro-batches) into which each global batch is split.
+        cuts: Later changes of the number of shards, each with the step from which it applies.
+        fixed_shards: Whether the number of shards stays the same when `orch scale` changes the number of workers.
+        workers: The requested number of workers.
+        min_workers: The number of workers below which training pauses.
+        max_workers: The largest number of workers that `orch scale` accepts.
+        servers: The number of dedicated parameter servers, in addition to the workers.
+        max_restarts: How often one worker may be restarted within 10 minutes before the job fails.
+        check_every: The number of steps between two checks that all workers have the same state.
+        step_timeout_s: The seconds that workers wait for a hanging worker before orch replaces it. With None, orch
+            replaces only workers whose GPU hangs. With 0, orch only reports hangs.
+        bucket_bytes: The target size of a bucket, which is a group of gradients that are sent together.
+        threads: The number of torch's intra-op threads. The exact results of some kernels depend on this number.
+        deal: How shards are assigned to workers: "fluid" gives slow workers fewer shards, and "equal" does not.
+        transport: How gradients are sent: "links" (host memory and TCP), "collective" (NCCL or gloo) or "auto".
+        overlap: Whether gradients are already sent during the backward pass: "on", "off" or "auto".
+        sync: The name of the gradient sync plugin.
+        sync_options: The values of `--sync-opt`, as the user has typed them.
+        consensus: The name of the consensus plugin.
+        consensus_options: The values of `--consensus-opt`, as the user has typed them.
+        guard: The name of the plugin that checks each step, or "" for none.
+        guard_options: The values of `--guard-opt`, as the user has typed them.
+        telemetry: The name of the plugin that exports metrics and spans, or "" for none.
+        dashboard_plugin: The name of the plugin that serves the dashboard, if the job has a dashboard.
+        checkpoint: The folder or URL for checkpoints, or "" if the job writes no checkpoints.
+        checkpoint_every_s: The number of seconds between two checkpoints.
+        checkpoint_every_steps: The number of steps between two checkpoints, or 0 to use `checkpoint_every_s`.
+        keep_last: The number of recent checkpoints to keep.
+        keep_older: The number of older checkpoints to keep, spread over the run.
+        keep_best: The metric whose best checkpoint is kept too, such as "max:accuracy", or "" for none.
+        grace_s: The expected number of seconds between SIGTERM and SIGKILL.
+        resume: The names of the checkpoints to resume from, with the preferred checkpoint last, or ``("newest",)``.
+        auto_resume: Whether the job starts from scratch if `resume` asks for the newest checkpoint and none exists.
+        is_repeated: Whether the command line has `--auto-resume`, regardless of whether a checkpoint was found.
+        integrations: Whether orch loads its adapters for the frameworks that the script imports.
+        script: The path of the training script, or the name of a module.
+        module: Whether `script` is the name of a module, as in ``python -m``.
+        args: The script's arguments.
+        other_arguments: A sentence that describes how `args` have changed since the run that this job resumes, or "".
+        version: The version of the format in which these settings are stored.
+        per_worker_batches: With `--per-worker-batches`, the number of a framework's batches in one step; otherwise 0.
+        cluster: The launcher settings of a job that `orch run --on` has submitted, or None.
+        device_patience_s: The minimum number of seconds without progress after which a GPU counts as hanging.
+        mode: The name of the command plugin that runs the workers, such as "torchrun", or "" for `orch run`.
+        mode_settings: The settings of the plugin that `mode` names, as JSON.
+        procs_per_worker: The number of processes over which PyTorch shards one worker's copy of the model.
+        recut_after_s: The seconds that a worker may be missing before orch uses fewer shards, or None for no limit.
+        too_few_shards: A number of shards at which an earlier run with `recut_after_s` ran out of memory, or 0.
+        code: The snapshot of the Python files that workers run, or None if workers read the files on the disk.
+        pin: Which files orch snapshots at the job's start: "code", "all" (code and configuration files) or "none".
+        skip_steps: The steps whose updates are skipped, such as "7,248-300".
+        health_check: A shell command that must succeed on a host before the host gets workers.
+        interface: The network interfaces for traffic between workers, or "" to use the route to the coordinators.
+        mixed_hardware: Whether workers may have different CPU or GPU models, which makes the result not bit-exact.
+        start_options: The options of `orch run` that checkpoints record, or None if another command started the job.
+        wrapper: The launch command, such as `accelerate launch`, that the user has given instead of a script, if any.
+        main_timeout_s: The seconds that a job may wait for a dead main worker's replacement. With 0, it keeps training.
+    """
 
     name: JobName
     seed: int = 0
     shards: int = DEFAULT_SHARDS
-    cuts: Reshardings = ()  # later shard counts, each with the step from which it applies
-    fixed_shards: bool = True  # `orch scale` does not change the shard count
+    cuts: Reshardings = ()
+    fixed_shards: bool = True
     workers: int = 1
     min_workers: int = 1
     max_workers: int = 1
-    servers: int = 0  # dedicated servers in addition to the workers, if the sync strategy uses any
+    servers: int = 0
     max_restarts: int = 3
     check_every: int = DEFAULT_CHECK_EVERY
-    step_timeout_s: float | None = None  # replace a worker that others wait for this long; None: hung devices; 0: off
+    step_timeout_s: float | None = None
     bucket_bytes: int = DEFAULT_BUCKET_BYTES
-    threads: int = 1  # torch's intra-op threads: some kernels' bits depend on them
-    deal: str = "fluid"  # shard assignment: "fluid" gives slow workers fewer shards, "equal" does not. Same weights
-    transport: str = "auto"  # of gradients: "links" or "collective". The weights are the same
-    overlap: str = "auto"  # start syncing during the backward pass: "auto", "on" or "off". Same weights
+    threads: int = 1
+    deal: str = "fluid"
+    transport: str = "auto"
+    overlap: str = "auto"
     sync: str = "allreduce"
     sync_options: Mapping[str, str] = field(default_factory=dict)
     consensus: str = "raft"
-    telemetry: str = ""  # the plugin that exports what every process measures; "": none
-    checkpoint: str = ""  # where checkpoints go; "": nowhere
+    telemetry: str = ""
+    checkpoint: str = ""
     checkpoint_every_s: float = 60.0
-    checkpoint_every_steps: int = 0  # if not 0, used instead of `checkpoint_every_s`
-    keep_last: int = 3  # the number of recent checkpoints to keep
-    keep_older: int = DEFAULT_KEEP_OLDER  # the number of older checkpoints to keep, spread over the run
-    keep_best: str = ""  # a Metric as text; the best checkpoint by this metric is kept too
-    grace_s: float = 9.0  # the expected time from SIGTERM to SIGKILL
-    resume: tuple[str, ...] = ()  # checkpoints to resume from, the preferred one last; or NEWEST
-    auto_resume: bool = False  # with NEWEST: start from scratch if there is no checkpoint
-    integrations: bool = True  # load integration plugins for the frameworks that the script imports
+    checkpoint_every_steps: int = 0
+    keep_last: int = 3
+    keep_older: int = DEFAULT_KEEP_OLDER
+    keep_best: str = ""
+    grace_s: float = 9.0
+    resume: tuple[str, ...] = ()
+    auto_resume: bool = False
+    integrations: bool = True
     script: str = ""
-    module: bool = False  # `-m MODULE`
+    module: bool = False
     args: tuple[str, ...] = ()
     version: Literal[1] = 1
-    per_worker_batches: int = 0  # this many shards each get a whole batch of a framework; 0: shards split one batch
-    cluster: ClusterSpec | None = None  # None unless `orch run --on` has submitted the job
-    device_patience_s: float = 600.0  # the least time without progress after which a device counts as hanging
-    mode: str = ""  # the command plugin that runs the workers, such as "torchrun"; "": orch's own protocol
-    mode_settings: str = ""  # that plugin's settings, as JSON
-    procs_per_worker: int = 1  # the processes between which PyTorch shards one worker's copy of the model
-    recut_after_s: float | None = None  # use fewer shards once workers have been missing this long; None: never
-    code: CodeVersion | None = None  # None: workers read the files on the disk
-    guard: str = ""  # the plugin that judges each step; "": none
+    per_worker_batches: int = 0
+    cluster: ClusterSpec | None = None
+    device_patience_s: float = 600.0
+    mode: str = ""
+    mode_settings: str = ""
+    procs_per_worker: int = 1
+    recut_after_s: float | None = None
+    code: CodeVersion | None = None
+    guard: str = ""
     guard_options: Mapping[str, str] = field(default_factory=dict)
-    skip_steps: str = ""  # steps that change nothing, such as "7,248-300"
-    health_check: str = ""  # a shell command that must succeed on a host before it gets workers
-    interface: str = ""  # names of the network interface between workers; "": that of the route to the coordinators
-    mixed_hardware: bool = False  # members may have different CPUs and accelerators, and the result is not bit-exact
-    start_options: StartOptions | None = None  # None unless `orch run` has started the job
-    is_repeated: bool = False  # the command has `--auto-resume`, whether or not it has found a checkpoint
-    other_arguments: str = ""  # a sentence about how `args` differ from those of the resumed run
-    too_few_shards: int = 0  # with `recut_after_s`: an earlier run has run out of memory with this shard count
-    wrapper: Wrapper | None = None  # the command, such as `accelerate launch`, by which the user has named the script
-    main_timeout_s: float = 1800.0  # the longest wait for a new main worker; 0: training never pauses for it
-    dashboard_plugin: str = "panel"  # the plugin that serves the job's page, if it has one
+    skip_steps: str = ""
+    health_check: str = ""
+    interface: str = ""
+    mixed_hardware: bool = False
+    start_options: StartOptions | None = None
+    is_repeated: bool = False
+    other_arguments: str = ""
+    too_few_shards: int = 0
+    wrapper: Wrapper | None = None
+    main_timeout_s: float = 1800.0
+    dashboard_plugin: str = "panel"
     consensus_options: Mapping[str, str] = field(default_factory=dict)
-    pin: str = "all"  # what new workers read as it was at the start: "code", also configuration ("all"), or "none"
+    pin: str = "all"
 
     @property
     def coordinators_move(self) -> bool:

@@ -1,12 +1,4 @@
-"""The interface of launcher plugins, which start agents on other hosts for `orch run --on`.
-
-A launcher starts copies of one command, lists them and stops them. The runtime's `protocol/agent/fleet_size.py`
-decides how many there should be, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
-
-Several launcher objects may exist for one job, on different hosts or one after the other, but only one at a time starts
-agents. That is the submitting host's. If that host is lost, an agent creates a launcher and calls
-:meth:`Launcher.take_over`.
-"""
+"""The interface of launcher plugins, which start agents on other hosts for `orch run --on`."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -18,29 +10,46 @@ from orch_core.contracts.device_messages import too_few_devices
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 
-MACHINE = "ORCH_MACHINE"  # a variable that a launcher may set for an agent: the backend's name for the agent's machine
+#: The environment variable in which a launcher may give an agent the backend's name for the agent's machine.
+MACHINE = "ORCH_MACHINE"
 
 
 @dataclass(frozen=True, slots=True)
 class AgentCommand:
-    """The `orch agent` command that a launcher runs on each host, with its directory and environment."""
+    """The `orch agent` command that a launcher runs on each host, with its directory and environment.
+
+    Attributes:
+        job: The job's name.
+        python: The path of the Python interpreter, which is the same on every host.
+        options: The options of `orch agent`, except for the options that :meth:`argv` adds.
+        directory: The working directory, which is the same on every host.
+        token_file: A local file (mode 0600) with the job's secret token. Never put the token on a command line.
+        outputs: A local folder. Append the output of the agent NAME to the file ``NAME.out`` in this folder.
+        environment: The environment variables that the agent needs.
+        grace_s: The seconds that an agent needs between SIGTERM and SIGKILL, or None for the backend's default.
+        spares: The number of agents that wait without workers, ready to replace a lost host.
+        job_folder: The job's folder on the submitting host. All launchers of a job receive the same path.
+        sends_script: Whether orch sends the script to the agents. If so, `directory` need not exist on their hosts.
+        coordinators: A function that returns the coordinators' current addresses, if coordinators can change hosts.
+        procs_per_worker: The number of processes per worker. Each process needs a CPU, and a GPU if the host has GPUs.
+    """
 
     job: JobName
-    python: str  # the interpreter's path, the same on every host
-    options: tuple[str, ...]  # options of `orch agent`, except those that :meth:`argv` adds
-    directory: str  # the working directory, the same on every host
-    token_file: Path  # a local file, mode 0600; the token must not appear in any command line
-    outputs: Path  # a local folder; append the output of agent NAME to NAME.out in it
-    environment: Mapping[str, str] = field(default_factory=dict)  # variables that the agent needs
-    grace_s: float | None = None  # the time that an agent needs from SIGTERM to SIGKILL; None: the backend's default
-    spares: int = 0  # how many of the job's agents are kept without workers
-    job_folder: Path | None = None  # the job's folder on the submitting host, the same for all launchers of the job
-    sends_script: bool = False  # agents receive the script from orch, so `directory` need not exist on their hosts
-    coordinators: Callable[[], Sequence[str]] = tuple  # returns their current addresses, if they can move
-    procs_per_worker: int = 1  # each of these processes needs a CPU, and a GPU if the host has any
+    python: str
+    options: tuple[str, ...]
+    directory: str
+    token_file: Path
+    outputs: Path
+    environment: Mapping[str, str] = field(default_factory=dict)
+    grace_s: float | None = None
+    spares: int = 0
+    job_folder: Path | None = None
+    sends_script: bool = False
+    coordinators: Callable[[], Sequence[str]] = tuple
+    procs_per_worker: int = 1
 
     def workers_on(self, gpus: int) -> int:
-        """Return the number of workers for a host with this many GPUs: as many as fit, or 1 if it has none.
+        """Return how many workers fit on a host with `gpus` GPUs, or 1 if the host has no GPU.
 
         Raises:
             ConfigurationError: The host has GPUs, but too few for one worker.
@@ -64,16 +73,26 @@ class AgentCommand:
 
 
 class AgentState(StrEnum):
-    """The state of an agent as its launcher backend reports it."""
+    """The state of an agent as its launcher backend reports it.
 
-    PENDING = "pending"  # waiting for the backend to allocate a host
+    Attributes:
+        PENDING: The agent is waiting for the backend to allocate a host.
+        RUNNING: The agent has been started on a host.
+    """
+
+    PENDING = "pending"
     RUNNING = "running"
 
 
 class Launcher(ABC):
-    """A backend, such as Slurm or ssh, that starts the agents of one job on other hosts.
+    """The base class of launchers, which start a job's agents on other hosts through a backend such as Slurm or ssh.
 
-    All methods are called from one thread and may block for a few seconds.
+    An *agent* is the process that supervises the workers of one host. A launcher starts, lists and stops agents. orch
+    decides how many agents the job needs, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
+
+    A job may have several launcher objects, but only the launcher on the *submitting host*, where the user has typed
+    `orch run`, requests agents. If that host is lost, an agent creates a launcher and calls :meth:`take_over`. All
+    methods are called from one thread and may block for a few seconds.
     """
 
     @abstractmethod
@@ -113,29 +132,29 @@ class Launcher(ABC):
 
     @abstractmethod
     def preview(self, count: int, workers: int) -> str:
-        """Return a human-readable description of what :meth:`start` would do with the same arguments."""
+        """Return a text for `--dry-run` that describes what :meth:`start` would do with `count` and `workers`."""
 
     def neighbour(self) -> str:
         """Return a host on which agents will run, or "" if none is known.
 
-        The local address on the route to that host is the address that agents are given for this host.
+        orch uses the network route to that host to choose the local address to which agents connect.
         """
         return ""
 
     def resolved_target(self) -> str:
-        """Return the target for the job's later launchers if the given one names a local file, and otherwise ""."""
+        """Return a TARGET for `--on` that works on any host if the user's TARGET names a local file, or else ""."""
         return ""
 
     def warnings(self) -> Sequence[str]:
-        """Return what the user should know when a job is submitted, as sentences without a full stop."""
+        """Return warnings to show when the job is submitted, as sentences without a full stop."""
         return ()
 
     def attempts(self) -> int:
-        """Return how many agents in a row may fail to connect before a job that never had an agent fails."""
+        """Return how many agents may fail to connect before orch gives up starting a new job."""
         return 1
 
     def is_dead(self, name: str) -> bool:
-        """Return whether an agent that :meth:`agents` no longer lists has certainly exited, along with its workers.
+        """Return whether the agent `name`, which :meth:`agents` no longer lists, is surely dead with all its workers.
 
         If so, training continues without those workers, from a checkpoint if no other worker holds the state.
         """
@@ -146,28 +165,32 @@ class Launcher(ABC):
         return ""
 
     def exclude(self, machines: Collection[str]) -> None:
-        """Keep the agents that are requested from now on off `machines`, which replace those of earlier calls.
+        """Avoid `machines` in future requests for agents. Each call replaces the previous list of machines.
 
-        A machine is named by the `MACHINE` variable of an agent that ran there, or else by that agent's name. This
-        method is called often, so it should only store the names. It does not stop running agents.
+        A machine's name is the value of an agent's :data:`MACHINE` variable, or else the agent's name. orch calls this
+        method often, so only store the names. Do not stop running agents.
         """
 
     def keeps_hosts(self) -> bool:
-        """Return whether an agent's name stands for one host and its files, so that :meth:`restart` works."""
+        """Return whether an agent's name always refers to the same host and disk, which :meth:`restart` requires."""
         return False
 
     def restart(self, names: Sequence[str], workers: int) -> Collection[str]:
-        """Start earlier agents again, each on its host, and return the names of those that were started.
+        """Restart the agents `names` on their previous hosts, each with room for `workers` workers.
 
-        Any agents of a job without a leader may call this at the same time, without :meth:`take_over`. It must never
-        give a host a second agent, nor start one after :meth:`close`. It skips hosts that do not answer.
+        While a job has no leader, several agents may call this method at once, without :meth:`take_over`. Never start a
+        second agent on a host, or any agent after :meth:`close`. Skip hosts that do not respond.
+
+        Returns:
+            The names of the agents that were started.
         """
         return ()
 
     def restart_submitter(self, name: str, address: str, argv: Sequence[str]) -> bool:
-        """Run `argv` on the submitting host, which has this host name and address, and return whether it has printed.
+        """Run the command `argv` on the submitting host, and return whether the command has printed any output.
 
-        The command needs an agent's directory and variables, but no token. The callers are those of :meth:`restart`.
+        `name` and `address` identify that host. The command needs an agent's working directory and environment, but no
+        token. As with :meth:`restart`, several agents may call this method at once.
         """
         return False
 
@@ -182,17 +205,17 @@ class Launcher(ABC):
         return None
 
     def take_over(self) -> None:
-        """Prepare to start and stop agents from this host, which runs an agent and is not the submitting host.
+        """Prepare to start and stop agents from a worker's host, because the submitting host is lost.
 
         Raises:
-            ConfigurationError: The backend cannot be used from here. This is the default.
+            ConfigurationError: The backend cannot be used from this host. The default always raises this.
         """
         raise ConfigurationError("this launcher plugin works only on the submitting host")
 
     def coordinators_moved(self, addresses: Sequence[str]) -> None:
-        """Pass the coordinators' new addresses to pending agents, whose command lines have the old ones.
+        """Pass the coordinators' new `addresses` to pending agents, whose command lines have the old ones.
 
-        A backend whose hosts share the job's folder need not do anything, because agents look there.
+        A backend whose hosts share the job's folder need not do anything, because agents read the addresses there.
         """
 
     def collect(self) -> None:
@@ -215,18 +238,18 @@ class Launcher(ABC):
 
 
 class GroupLauncher(Launcher):
-    """A launcher whose backend can give hosts to several agents at once, or else to none of them.
+    """A launcher whose backend supports gang scheduling: either all requested agents get a host, or none does.
 
-    orch requests a group when a job lacks two or more of the agents without which it cannot train.
+    orch requests a group when a job needs at least two more agents before it can train.
     """
 
     @abstractmethod
     def start_group(self, count: int, workers: int) -> None:
-        """Request agents as :meth:`start` does, but all or nothing.
+        """Request `count` agents for `workers` workers each, such that either all agents get a host or none does.
 
-        Each agent is listed, stopped and lost by itself. Stopping one that is still pending may cancel the others.
+        Each agent is still listed and stopped separately. Stopping a pending agent may cancel its whole group.
         """
 
     @abstractmethod
     def preview_group(self, count: int, workers: int) -> str:
-        """Return a human-readable description of what :meth:`start_group` would do with the same arguments."""
+        """Return a text for `--dry-run` that describes what :meth:`start_group` would do with `count` and `workers`."""

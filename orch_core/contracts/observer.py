@@ -11,29 +11,43 @@ from orch_core.contracts.summary import Summary
 
 @dataclass(frozen=True, slots=True)
 class JobStalled:
-    """The event for a job that has made no step for `--stall-after` seconds. It is sent once for each stall."""
+    """The event for a job that has made no step for `--stall-after` seconds. It is sent once for each stall.
+
+    Attributes:
+        step: The step that the job has reached.
+        idle_s: The number of seconds since the job last made a step.
+        cause: The probable cause of the stall, as text for the user.
+        command: The shell command that the user should run next.
+    """
 
     step: int
     idle_s: float
     cause: str
-    command: str  # the shell command that the user should run next
+    command: str
 
 
 @dataclass(frozen=True, slots=True)
 class JobEnded:
-    """The last event of a run. `summary.status` is finished, failed, stopped or interrupted."""
+    """The event for a job that has ended. It is the last event that an observer receives.
+
+    Attributes:
+        summary: The job's outcome and statistics.
+        cause: Why the job has ended early, or "" if it has finished training.
+        command: The shell command that the user should run next.
+    """
 
     summary: Summary
-    cause: str  # "" if the job has finished
-    command: str  # the shell command that the user should run next
+    cause: str
+    command: str
 
 
-JobEvent: TypeAlias = Event | JobStalled | JobEnded  # later releases may add classes
+#: An :class:`Event`, :class:`JobStalled` or :class:`JobEnded`. Later releases may add classes, so ignore unknown ones.
+JobEvent: TypeAlias = Event | JobStalled | JobEnded
 
 
 class Observer(ABC):
-    """A plugin object that receives a job's events in a process of its own, for which training never waits."""
+    """The base class of observers, which receive a job's events in a separate process and never delay training."""
 
     @abstractmethod
     def observe(self, job: JobSpec, event: JobEvent) -> None:
-        """Handle one event. This may block. An exception is shown to the user, and later events still arrive."""
+        """Handle one `event` of `job`. The method may block. If it raises, orch shows the error and continues."""

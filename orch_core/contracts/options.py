@@ -7,26 +7,29 @@ from typing import TypeAlias
 
 from orch_core.contracts.errors import PluginError
 
-OptionValue: TypeAlias = str | int | float | bool
+OptionValue: TypeAlias = str | int | float | bool  #: The converted value of an option: a str, int, float or bool.
 
 _TRUE, _FALSE = ("1", "true", "yes", "on"), ("0", "false", "no", "off")
-_WANTED = {str: "text", int: "an integer", float: "a number", bool: "true or false"}
+_TYPE_NAMES = {str: "text", int: "an integer", float: "a number", bool: "true or false"}
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """An option that a plugin declares in the hook ``orch_add_options``.
+    """An option of a plugin, such as ``Option("ratio", float, 0.01, "the fraction of each gradient to send")``.
 
-    The hook ``orch_make_sync`` receives the converted value as ``options[name]``. For example::
-
-        Option("ratio", float, 0.01, "the fraction of each gradient to send")
+    Attributes:
+        name: The key in the `options` that the plugin's hooks receive. Users may type underscores for dashes.
+        type: The type to which orch converts the user's text.
+        default: The value to use if the user does not give the option.
+        help: The description that `--help` shows.
+        choices: The allowed values. If the tuple is empty, any value of the type is allowed.
     """
 
-    name: str  # users may write dashes as underscores
+    name: str
     type: type[str] | type[int] | type[float] | type[bool]
     default: OptionValue
     help: str
-    choices: tuple[OptionValue, ...] = ()  # if empty, any value of the type is allowed
+    choices: tuple[OptionValue, ...] = ()
 
 
 def convert(owner: str, declared: Sequence[Option], given: Mapping[str, str]) -> dict[str, OptionValue]:
@@ -48,17 +51,17 @@ def convert(owner: str, declared: Sequence[Option], given: Mapping[str, str]) ->
     for key, text in given.items():
         option = by_name.get(_dashed(key))
         if option is None:
-            raise PluginError(_unknown(owner, key, sorted(by_name)))
-        values[option.name] = _value(owner, option, text)
+            raise PluginError(_unknown_option_message(owner, key, sorted(by_name)))
+        values[option.name] = _parse_value(owner, option, text)
     return values
 
 
-def _value(owner: str, option: Option, text: str) -> OptionValue:
+def _parse_value(owner: str, option: Option, text: str) -> OptionValue:
     try:
-        value = _boolean(text) if option.type is bool else option.type(text)
+        value = _parse_boolean(text) if option.type is bool else option.type(text)
     except ValueError as error:
         raise PluginError(
-            f"option {option.name} of the {owner} should be {_WANTED[option.type]}, not {text!r}"
+            f"option {option.name} of the {owner} should be {_TYPE_NAMES[option.type]}, not {text!r}"
         ) from error
     if option.choices and value not in option.choices:
         allowed = ", ".join(map(str, option.choices))
@@ -66,13 +69,13 @@ def _value(owner: str, option: Option, text: str) -> OptionValue:
     return value
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     if text.lower() not in _TRUE + _FALSE:
         raise ValueError(text)
     return text.lower() in _TRUE
 
 
-def _unknown(owner: str, key: str, known: Sequence[str]) -> str:
+def _unknown_option_message(owner: str, key: str, known: Sequence[str]) -> str:
     if not known:
         return f"the {owner} has no options: leave out {key!r}"
     near = difflib.get_close_matches(_dashed(key), known, n=1, cutoff=0.5)

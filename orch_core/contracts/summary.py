@@ -36,15 +36,55 @@ class HistoryCounts:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The outcome and statistics of a job that has ended."""
+    """The outcome and statistics of a job that has ended. A *run* is one start of a job, so each resume adds a run.
+
+    Attributes:
+        job: The job's name.
+        status: How the job has ended: finished, stopped, interrupted or failed.
+        failure: The worker, kind, message and traceback of the error that has ended the job, or None.
+        left: Whether only this host has left the job, which may still be running on other hosts.
+        steps: The number of completed training steps.
+        epochs: The number of completed epochs.
+        samples: The number of samples that the job has trained on.
+        fill: Always 0. The field remains for programs that read it.
+        shards: The initial number of shards (micro-batches) in each global batch.
+        cuts: All numbers of shards that the job has used. "3,5@120" means 3 shards, and 5 from step 120 on.
+        seed: The job's random seed.
+        bit_exact: False if orch has noticed that the weights may differ from those of a run without failures.
+        inexact: The reason why `bit_exact` is false.
+        warnings: Messages about results that may differ from those of a run without failures.
+        weights_sha256: The SHA-256 hash of the final weights, or None if no worker has reported a hash.
+        final: The last values that the script has logged during training, by name.
+        evaluated: The latest values from ``run.evaluate``, and the values logged between two epochs, by name.
+        evaluated_at: The step of the newest value in `evaluated`, or None.
+        wall_s: The duration of this run in seconds.
+        first_step_s: The seconds from the start of this run to its first step, or None if there was no step.
+        steps_per_s: The average speed of this run after its first step.
+        resumed_at: The step of the checkpoint from which this run has resumed, or 0.
+        lost_steps: The number of steps that were computed again because the job went back to an earlier state.
+        views: Each set of workers that has trained together, with the step and the reason of the change.
+        recoveries: The step, cause and duration of each recovery from a failure.
+        restarts: How often a worker was restarted in this run.
+        rollbacks: How often the job went back to a checkpoint because the workers' states differed.
+        leader_changes: How often the leading coordinator changed in this run.
+        history: The numbers of incidents, failures and checkpoints over all runs of the job, if known.
+        version: The version of the summary's format.
+        mode: The name of the command plugin that ran the workers, such as "torchrun", or "" for `orch run`.
+        procs_per_worker: The number of processes in each worker.
+        code: The hash of the Python files that the job was running at its end, or "" under plain Python.
+        commit: The git commit that was checked out when orch took its snapshot of the Python files.
+        update: The report of the last `orch update` in this run, or None.
+        skipped_steps: The skipped steps, such as "7,248-300". None if training did not reach an orderly end.
+        repeat_with: The options of `orch run` that reproduce the weights, or "" if they are not known.
+    """
 
     job: JobName
     status: JobStatus
     steps: int
     epochs: int
-    samples: int  # trained on
-    fill: int  # always 0: no step reads samples of the next epoch any more
-    shards: int  # at the beginning
+    samples: int
+    fill: int
+    shards: int
     seed: int
     bit_exact: bool
     weights_sha256: str | None
@@ -57,21 +97,21 @@ class Summary:
     recoveries: tuple[Recovery, ...]
     restarts: int
     leader_changes: int
-    resumed_at: int = 0  # the global step of the checkpoint from which the job resumed
-    inexact: str = ""  # why it is not bit-exact
-    cuts: str = ""  # the shard counts used, in the format of --shards: "3,5@120"
-    evaluated: Mapping[str, float | None] = field(default_factory=dict)  # by run.evaluate, or logged between two epochs
-    evaluated_at: int | None = None  # the global step of the newest of these values
-    failure: Failure | None = None  # why it has failed
-    left: bool = False  # this host left a multi-host job, which may still run on the other hosts
+    resumed_at: int = 0
+    inexact: str = ""
+    cuts: str = ""
+    evaluated: Mapping[str, float | None] = field(default_factory=dict)
+    evaluated_at: int | None = None
+    failure: Failure | None = None
+    left: bool = False
     version: Literal[1] = 1
-    mode: str = ""  # see `JobSpec.mode`
+    mode: str = ""
     procs_per_worker: int = 1
-    code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
-    commit: str = ""  # see `CodeVersion.commit`
-    skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended
-    rollbacks: int = 0  # after the workers' states had differed; `lost_steps` includes the repeated steps
-    update: UpdateReport | None = None  # the last `orch update` of this run
-    history: HistoryCounts | None = None  # unlike the other fields, it includes the runs that this one has resumed
-    repeat_with: str = ""  # the options of `orch run` that affect the weights; "" unless training has ended
-    warnings: tuple[str, ...] = ()  # reasons to doubt that the result is that of an undisturbed run
+    code: str = ""
+    commit: str = ""
+    skipped_steps: str | None = None
+    rollbacks: int = 0
+    update: UpdateReport | None = None
+    history: HistoryCounts | None = None
+    repeat_with: str = ""
+    warnings: tuple[str, ...] = ()

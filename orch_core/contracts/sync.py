@@ -1,28 +1,4 @@
-"""The interface of gradient sync plugins.
-
-A strategy is a coroutine that runs once per shard, as if each shard had its own worker. A shard is a fixed part of the
-global batch, that is, a micro-batch. For example::
-
-    class TopK(GradientSync[Tensor]):
-        lossy = True
-
-        async def reduce(self, bucket, comm):
-            grad = bucket.grad + comm.state("residual", like=bucket.grad)
-            kept = top(grad, self.k)
-            comm.stage("residual", grad - kept)
-            return await comm.mean(kept)
-
-A *round* is one call of :meth:`Comm.sum`, :meth:`Comm.mean` or :meth:`Comm.gather` by all shards. A strategy is fault
-tolerant without further work if it follows these rules:
-
-* Change state only through :meth:`Comm.stage`. Never modify ``bucket.grad`` or the result of a round.
-* Take random numbers only from :meth:`Comm.rng`.
-* Refer to shards, never to workers.
-* Issue the same rounds with the same shapes on every shard, and return the same tensor from all of them. (The values
-  passed to :meth:`Comm.gather` may differ in their first dimension.)
-
-The results of rounds are kept until the step is applied, so a surviving worker can replay a lost shard.
-"""
+"""The interface of gradient sync plugins. :class:`GradientSync` has an example and the rules."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
@@ -31,12 +7,18 @@ from typing import Any, ClassVar, Generic, Literal, TypeVar, final
 
 from orch_core.contracts.ids import GlobalStep, Shard
 
-T = TypeVar("T")
+T = TypeVar("T")  # torch.Tensor, which this module must not import
 
 
 @dataclass(frozen=True, slots=True)
 class BucketParameter(Generic[T]):
-    """One parameter's part of a bucket; `grad` is a view into the bucket's flat tensor, in the parameter's shape."""
+    """The gradient of one model parameter within a :class:`Bucket`.
+
+    Attributes:
+        name: The parameter's name.
+        shape: The parameter's shape.
+        grad: A view into the bucket's flat gradient, in the parameter's shape.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -45,11 +27,14 @@ class BucketParameter(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Bucket(Generic[T]):
-    """One shard's gradients for a group of parameters that are synchronized together.
+    """The gradients that one shard (micro-batch) has produced for a group of parameters that are sent together.
 
-    `grad` is flat, contiguous, 64-byte aligned and never empty. It is float32 for float32, bfloat16 and float16
-    parameters (which are summed in float32) and float64 for float64 parameters. Complex parameters appear as pairs of
-    reals.
+    Attributes:
+        index: The bucket's position among the model's buckets, counted from 0.
+        grad: The gradients as one flat, contiguous, 64-byte aligned tensor, which is never empty. The dtype is float64
+            for float64 parameters, and float32 for float32, bfloat16 and float16 parameters. Complex numbers appear as
+            pairs of real numbers.
+        parameters: The same gradients, split by parameter.
     """
 
     index: int
@@ -59,19 +44,42 @@ class Bucket(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Keeper:
-    """The description of one member that :meth:`GradientSync.owners` receives."""
+    """A worker that :meth:`GradientSync.owners` can choose to keep a parameter's optimizer state.
+
+    Attributes:
+        host: The host on which the worker runs.
+        serves: Whether the worker is a dedicated parameter server, which computes no gradients.
+        leaves: Whether the worker is leaving the job. It exits when other workers have taken over its state.
+    """
 
     host: str
-    serves: bool = False  # a dedicated server: it computes no gradients
-    leaves: bool = False  # it was asked to leave, and exits once others have taken over its state
+    serves: bool = False
+    leaves: bool = False
 
 
 class Comm(ABC, Generic[T]):
-    """The collectives, state and random numbers available to a strategy for one shard, bucket and step."""
+    """The collective operations, stored state and random numbers that :meth:`GradientSync.reduce` can use.
 
-    step: GlobalStep  # the global step; evaluations do not count
+    Each object belongs to one shard (micro-batch), one bucket and one step.
+
+    Attributes:
+        step: The number of the training step. Evaluations do not count as steps.
+        shard: The index of this shard, counted from 0.
+        shards: The number of shards into which the global batch is split.
+
+    Example::
+
+        class Smoothed(GradientSync):
+            async def reduce(self, bucket, comm):
+                previous = comm.state("average", like=bucket.grad, scope="job")
+                average = 0.9 * previous + 0.1 * await comm.mean(bucket.grad)
+                comm.stage("average", average, scope="job")
+                return average
+    """
+
+    step: GlobalStep
     shard: Shard
-    shards: int  # the shard count
+    shards: int
 
     @abstractmethod
     async def sum(self, value: T) -> T:
@@ -131,7 +139,7 @@ class Comm(ABC, Generic[T]):
             name: The name by which :meth:`state` returns the value.
             value: The new state.
             scope: As for :meth:`state`. With "job", every shard must stage a bitwise identical value, so derive it only
-                from the results of rounds and from ``rng("step")``.
+                from the results of collective operations and from ``rng("step")``.
         """
 
     @abstractmethod
@@ -144,22 +152,48 @@ class Comm(ABC, Generic[T]):
 
 
 class GradientSync(ABC, Generic[T]):
-    """The base class of gradient sync strategies.
+    """The base class of gradient sync strategies, which combine the gradients of a training step into one gradient.
 
-    Each worker process has one instance. Keep training state in :meth:`Comm.stage`, not in the instance. The module's
-    docstring has an example and the rules.
+    orch splits each global batch into *shards* (micro-batches), and calls :meth:`reduce` as if each shard had its own
+    worker. If a worker dies, another worker repeats the calls for the lost shards. So a strategy needs no code for
+    failures, provided that it follows these rules:
+
+    * Store state only with :meth:`Comm.stage`. Never modify ``self``, ``bucket.grad`` or a tensor from `comm`.
+    * Take random numbers only from :meth:`Comm.rng`.
+    * Do not depend on the worker, for example on its process id, host name or clock.
+    * Call the same collective operations with the same shapes for every shard, and return the same result. Only the
+      first dimension of a tensor for :meth:`Comm.gather` may differ between shards.
+
+    A subclass that overrides :meth:`reduce` does not inherit the values of `is_mean` and `reads_grad_later`. For a
+    complete plugin, see docs/guide/writing-a-sync-plugin.md. In the signatures, `T` stands for ``torch.Tensor``.
+
+    Attributes:
+        lossy: Set this to True if the strategy stores state for each shard. A worker's death may reset that state, and
+            the job's summary then has ``bit_exact: false``.
+        deterministic: Set this to False if equal inputs may give results that are not bit-identical.
+        reads_grad_later: Set this to False if :meth:`reduce` never reads ``bucket.grad`` after its first ``await``.
+            That saves one copy of the gradient per shard, unless the strategy stores state for each shard.
+        is_mean: Set this to True if :meth:`reduce` only returns ``comm.mean(bucket.grad)``. orch may then compute the
+            mean without calling the method.
+        adds_bfloat16: Whether orch rounds each shard's gradient, and each partial sum, to bfloat16. Requires `is_mean`.
+
+    Example::
+
+        from orch_core.dataplane import GradientSync
+
+        class Clipped(GradientSync):
+            async def reduce(self, bucket, comm):
+                return await comm.mean(bucket.grad.clamp(-1, 1))
     """
 
-    lossy: ClassVar[bool] = False  # a worker's death may reset shard state; the summary then has bit_exact: false
-    deterministic: ClassVar[bool] = True  # same inputs, same bits
-    # reduce() reads bucket.grad after its first await. False saves a copy per shard, unless there is shard state, whose
-    # loss makes the step's coroutines run again.
+    lossy: ClassVar[bool] = False
+    deterministic: ClassVar[bool] = True
     reads_grad_later: ClassVar[bool] = True
-    is_mean: ClassVar[bool] = False  # reduce() only returns comm.mean(bucket.grad), so orch may skip calling it
-    adds_bfloat16: bool = False  # with `is_mean`: each shard's gradient, and each sum of two, is rounded to bfloat16
+    is_mean: ClassVar[bool] = False
+    adds_bfloat16: bool = False
 
     def __init_subclass__(cls, **arguments: Any) -> None:
-        """Reset the inherited flags that describe another :meth:`reduce` than the one of the new class."""
+        """Reset the inherited flags `is_mean` and `reads_grad_later` if the subclass overrides :meth:`reduce`."""
         super().__init_subclass__(**arguments)
         for flag, default in (("is_mean", False), ("reads_grad_later", True)):
             declaring = next(base for base in cls.__mro__ if flag in vars(base))
@@ -169,7 +203,7 @@ class GradientSync(ABC, Generic[T]):
     @property
     @final
     def supports_sharded_models(self) -> bool:
-        """Whether each process of a worker can exchange its part of a model: for a plain mean without owners."""
+        """Whether the strategy works with `--procs-per-worker`, which needs `is_mean` and the default `owners`."""
         return self.is_mean and type(self).owners is GradientSync.owners
 
     @abstractmethod
@@ -187,19 +221,19 @@ class GradientSync(ABC, Generic[T]):
     def owners(
         self, sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]]
     ) -> Sequence[Collection[int]]:
-        """Choose the members that own each parameter. By default every member owns every parameter.
+        """Choose the workers that own each parameter. By default every worker owns every parameter.
 
-        Only a parameter's owners keep its optimizer state and update it; they send the new value to the other members.
-        All members call this method when a view begins and must get the same result, so it must be a pure function.
+        Only a parameter's owners keep its optimizer state and update it; they send the new value to the other workers.
+        Every worker calls this method when the set of workers changes, so the result must depend only on the arguments.
 
         Args:
             sizes: The size of each parameter in bytes.
-            members: The members of the view.
-            held: For each parameter, the indices of the members that hold its optimizer state now. Moving that state
-                takes time.
+            members: The workers that train together.
+            held: For each parameter, the indices in `members` of the workers that have its optimizer state now. Prefer
+                these workers, because moving the state takes time.
 
         Returns:
-            For each parameter, the indices of its owners: at least one, or two if the job should continue when an owner
-            dies.
+            For each parameter, the indices of its owners in `members`. A parameter needs at least one owner, or two if
+            the job should continue when an owner dies.
         """
         return [range(len(members))] * len(sizes)

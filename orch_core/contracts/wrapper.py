@@ -6,22 +6,39 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Wrapper:
-    """A wrapper's command line, and the settings that it would give to the script."""
+    """A launch command such as `accelerate launch`, and the settings with which it would start the script.
 
-    words: tuple[str, ...]  # followed by the script's arguments, they are the whole command
-    environment: Mapping[str, str] = field(default_factory=dict)  # the variables that it sets for the script
-    processes: int = 0  # on all hosts together; 0: the user has given no count
+    Attributes:
+        words: The command line, without the script's own arguments.
+        environment: The environment variables that the command sets for the script.
+        processes: The total number of processes on all hosts, or 0 if the user has not given a number.
+        hosts: The number of hosts.
+        threads: The number of torch threads in each process.
+    """
+
+    words: tuple[str, ...]
+    environment: Mapping[str, str] = field(default_factory=dict)
+    processes: int = 0
     hosts: int = 1
-    threads: int = 1  # of torch, in each process
+    threads: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Unwrapped:
-    """The script that a command line runs, which orch's workers run directly."""
+    """The script that a launch command such as `accelerate launch` would start. orch runs this script directly.
+
+    Attributes:
+        script: The path of the script, or the name of a module.
+        module: Whether `script` is the name of a module, as in ``python -m``.
+        args: The script's arguments.
+        wrapper: The launch command and its settings, if there is a launch command.
+        needs_torchrun: The name of a requested feature that only `orch torchrun` supports, such as "FSDP", or "".
+        messages: Notes to show to the user. Mention every setting of the command that has no effect under orch.
+    """
 
     script: str
-    module: bool = False  # `script` is a module, as in ``python -m``
+    module: bool = False
     args: tuple[str, ...] = ()
     wrapper: Wrapper | None = None
-    needs_torchrun: str = ""  # a setting that `orch run` does not support, such as "FSDP"
-    messages: tuple[str, ...] = ()  # for the user; they name every setting that has no effect
+    needs_torchrun: str = ""
+    messages: tuple[str, ...] = ()
