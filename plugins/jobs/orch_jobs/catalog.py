@@ -21,15 +21,25 @@ Home = str | os.PathLike[str] | None
 
 
 def jobs(home: Home = None) -> list[Job]:
-    """Return all jobs in the folder `home`, the newest first. The default is ``$ORCH_HOME``, or else ``.orch``."""
+    """Return all jobs in a folder, newest first.
+
+    Args:
+        home: The folder that contains the jobs' folders. The default is ``$ORCH_HOME``, or else ``.orch``.
+    """
     return Catalog(home).jobs()
 
 
 def load(name: str, home: Home = None) -> Job:
-    """Return the job `name`. For a detached job of `orch run --on`, fetch the newest values from its hosts first.
+    """Return the current state, settings and results of one job.
+
+    If the job runs detached on other hosts (`orch run --on`), this function first fetches the newest values from them.
+
+    Args:
+        name: The job's name, as `orch jobs` lists it.
+        home: The folder that contains the jobs' folders. The default is ``$ORCH_HOME``, or else ``.orch``.
 
     Raises:
-        OrchError: There is no such job, its files cannot be read, or its hosts cannot be asked.
+        OrchError: The job does not exist, its files cannot be read, or its hosts cannot be reached.
     """
     catalog = Catalog(home)
     known = catalog.folders()
@@ -45,14 +55,19 @@ def load(name: str, home: Home = None) -> Job:
 
 
 def curves(name: str, home: Home = None) -> "pd.DataFrame":
-    """Return what the job `name` has logged so far, across its deaths and resumes.
+    """Return all values that a job has logged so far, including the values from before failures and resumes.
+
+    Args:
+        name: The job's name, as `orch jobs` lists it.
+        home: The folder that contains the jobs' folders. The default is ``$ORCH_HOME``, or else ``.orch``.
 
     Returns:
-        A frame with the index ``step``, the column ``time`` in UTC, and a column for each logged name. The columns of
-        evaluations begin with ``eval/``; their step is the number of steps before them. Missing values are NaN.
+        A DataFrame with the index ``step``, the column ``time`` in UTC, and a column for each logged name. Missing
+        values are NaN. The columns of evaluation results begin with ``eval/``. The step of an evaluation is the number
+        of training steps that were completed before it.
 
     Raises:
-        OrchError: As for :func:`load`.
+        OrchError: The job does not exist, its files cannot be read, or its hosts cannot be reached.
     """
     return load(name, home).curves()
 

@@ -46,10 +46,19 @@ GUARD_MARKS: dict[EventKind, MarkKind] = {
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """The key figures of one curve. A value that is not finite, or not known, is None."""
+    """The statistics of one logged value, such as the loss. A field is None if it is unknown or not finite.
+
+    Attributes:
+        last: The most recent value.
+        best: The best value. It is known only if `--keep-best`, or a name such as "loss" or "accuracy", shows whether
+            lower or higher values are better.
+        best_step: The step of the best value.
+        min: The lowest finite value.
+        max: The highest finite value.
+    """
 
     last: float | None
-    best: float | None = None  # known if `--keep-best` or the name says in which direction the values improve
+    best: float | None = None
     best_step: int | None = None
     min: float | None = None
     max: float | None = None
@@ -57,29 +66,52 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A failure, a resume, or a step that the guard has reported in the course of a job."""
+    """An event to mark on a job's charts: a failure, a resume, or a step that the guard has reported.
+
+    Attributes:
+        kind: The kind of event.
+        step: The step at which the event happened, or 0 if the step is unknown.
+        time: The Unix time of the event, in seconds.
+        text: A description of the event for the user.
+    """
 
     kind: MarkKind
     step: int
-    time: float  # Unix time, seconds
+    time: float
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A snapshot of a job, which includes the runs that it has resumed."""
+    """A snapshot of a job's state, settings and results. For a resumed job, the snapshot covers the earlier runs too.
+
+    Attributes:
+        name: The job's name.
+        folder: The job's folder.
+        state: One of "running", "detached" (submitted to other hosts), "finished", "stopped", "interrupted", "failed",
+            "killed", "left" (only this host has left the job) and "unreadable".
+        steps: The number of completed training steps.
+        started_at: The Unix time of the job's first start, in seconds.
+        duration_s: The number of seconds for which the job has run, without the time between a stop and a resume.
+        metrics: The statistics of each logged value, by its column name in :meth:`curves`.
+        marks: The job's failures, resumes and suspicious steps, oldest first.
+        settings: The script's arguments and orch's options, by name.
+        error: Why the job has failed or cannot be read, or "".
+        parts: The folders of the job's other hosts, as far as they are visible from this host.
+        counts: The total numbers of runs, incidents, failures and checkpoints in the job's history.
+    """
 
     name: str
     folder: Path
-    state: str  # running, detached, finished, stopped, interrupted, failed, killed, left or unreadable
+    state: str
     steps: int = 0
-    started_at: float = 0.0  # Unix time, seconds
-    duration_s: float = 0.0  # without the time between its runs
-    metrics: Mapping[str, Metric] = field(default_factory=dict)  # by column of `curves`
+    started_at: float = 0.0
+    duration_s: float = 0.0
+    metrics: Mapping[str, Metric] = field(default_factory=dict)
     marks: tuple[Mark, ...] = ()
-    settings: Mapping[str, str] = field(default_factory=dict)  # the script's arguments and orch's options
-    error: str = ""  # why the job has failed, or is unreadable
-    parts: tuple[Path, ...] = ()  # the visible folders of its other hosts
+    settings: Mapping[str, str] = field(default_factory=dict)
+    error: str = ""
+    parts: tuple[Path, ...] = ()
     counts: HistoryCounts = field(default_factory=HistoryCounts)
 
     @property
@@ -92,10 +124,15 @@ class Job:
         return Table.of(self.arrays()).frame()
 
     def arrays(self) -> dict[str, Curve]:
-        """Read the columns of :meth:`curves` as NumPy arrays without gaps. Raises ConfigurationError."""
+        """Return each column of :meth:`curves` as NumPy arrays, with only the steps at which the value was logged.
+
+        Raises:
+            ConfigurationError: The job's files cannot be read.
+        """
         return columns(read_curves(self.folder, self.parts))
 
     def json(self) -> dict[str, Any]:
+        """Return the job's fields, without `parts` and with :attr:`failures`, as a dict that can be written as JSON."""
         fields = {name: value for name, value in asdict(self).items() if name != "parts"}
         return fields | {"folder": str(self.folder), "failures": self.failures}
 

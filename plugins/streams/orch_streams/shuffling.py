@@ -28,7 +28,8 @@ def shuffled(stream: Any, buffer_size: int = 1000) -> "Shuffled":
 
     Args:
         stream: The iterable data set to shuffle.
-        buffer_size: The approximate number of samples that each lane holds in memory.
+        buffer_size: The approximate number of samples in the buffer. Each lane (a partition of the stream that is read
+            separately) has its own buffer in memory. See docs/reference/streams.md.
 
     Returns:
         An IterableDataset with `state_dict` and `load_state_dict`.

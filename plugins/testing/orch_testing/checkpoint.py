@@ -1,14 +1,4 @@
-"""Test support for checkpoint store plugins: a conformance suite and an in-memory store.
-
-Example::
-
-    from orch_core.testing.checkpoint import CheckpointSuite
-
-    class TestLocalStore(CheckpointSuite):
-        @pytest.fixture
-        def store(self, tmp_path):
-            return LocalStore(tmp_path)
-"""
+"""Test support for checkpoint store plugins: a conformance suite and an in-memory store."""
 
 import json
 import threading
@@ -109,6 +99,13 @@ class CheckpointSuite:
 
     Subclass it under a name that begins with ``Test``, and define a fixture `store` that returns an empty store. The
     suite checks atomic writes, range reads, sorted listing, deletion and `put_if_absent` under concurrent writers.
+
+    Example::
+
+        class TestMyStore(CheckpointSuite):
+            @pytest.fixture
+            def store(self):
+                return MemoryStore()  # create your own store here
     """
 
     def test_an_object_is_what_was_put_last(self, store: CheckpointStore) -> None:

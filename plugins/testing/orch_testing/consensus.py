@@ -43,7 +43,7 @@ class Replicas(ABC):
     A subclass sets `ids` and implements :meth:`make` and :meth:`kill`. All methods are called on one event loop.
 
     Attributes:
-        ids: The ids of the replicas that found the group.
+        ids: The ids of the group's initial replicas.
         alive: The running replicas, by id.
     """
 
@@ -58,7 +58,7 @@ class Replicas(ABC):
 
     @abstractmethod
     async def kill(self, replica: CoordinatorId) -> None:
-        """Stop `replica` so that its peers see a SIGKILL. Free its ports and files, but keep its stored state."""
+        """Stop `replica` abruptly, as SIGKILL would. Free its ports and files, but keep its stored state."""
 
     def reserve(self, replica: CoordinatorId, *, at: CoordinatorId | None = None) -> str:
         """Reserve an address for a new replica, which :meth:`make` will create with `ReplicaSpec.joins`.
@@ -75,7 +75,7 @@ class Replicas(ABC):
         raise NotImplementedError("a backend with membership changes implements Replicas.reserve")
 
     async def start(self, *replicas: CoordinatorId) -> None:
-        """Create and start the given replicas, or all founders if none is given, and add them to `alive`."""
+        """Create and start `replicas`, or all replicas in `ids` if none is given, and add them to `alive`."""
         for replica in replicas or self.ids:
             self.alive[replica] = self.make(replica)
         await asyncio.gather(*(self.alive[replica].start() for replica in replicas or self.ids))
@@ -354,7 +354,7 @@ class MembershipConformance:
 
     @pytest.fixture
     def make_replicas(self) -> Callable[[int], Replicas]:
-        """Return a function that takes a number of founders and returns that many unstarted :class:`Replicas`."""
+        """Return a function that takes a replica count and returns that many unstarted :class:`Replicas`."""
         raise NotImplementedError("a conformance test defines the fixture make_replicas")
 
     @_with_replicas(1)

@@ -2,15 +2,6 @@
 
 Every process of the job carries a marker in its environment, so leftover processes can be found in /proc even after
 they have been reparented.
-
-Example::
-
-    with LiveJob(tmp_path, SCRIPT, workers=3) as job:
-        job.wait_step(10)
-        job.kill_worker()
-        ended = job.finish()
-    assert ended.code == 0
-    assert ended.summary["weights_sha256"] == plain_weights(SCRIPT)
 """
 
 import fcntl
@@ -85,6 +76,15 @@ class LiveJob:
         options: Additional options for ``orch run``.
         env: Additional environment variables.
         name: The job's name.
+
+    Example::
+
+        with LiveJob(tmp_path, script, workers=3) as job:
+            job.wait_step(10)
+            job.kill_worker()
+            ended = job.finish()
+        assert ended.code == 0
+        assert ended.summary["weights_sha256"] == run_plain(tmp_path, script).summary["weights_sha256"]
     """
 
     def __init__(
@@ -159,7 +159,7 @@ class LiveJob:
         return found
 
     def status(self, timeout_s: float = 1.0) -> dict[str, Any] | None:
-        """Return the job's status as ``orch status --json`` prints it, or None if no coordinator answers in time."""
+        """Return the result of ``orch status --json``, or None if no coordinator responds in `timeout_s` seconds."""
         if self.inspector is None:
             job = self.job_file()
             if job is None or self.process is None or job["agent_pid"] != self.process.pid:
@@ -216,29 +216,37 @@ class LiveJob:
         )
 
     def wait_step(self, step: int, timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Wait until the job has reached global step `step`, and return its status. Raises Hung like :meth:`wait`."""
+        """Wait until the job has reached the training step `step`, and return the job's status.
+
+        Raises:
+            Hung: If `timeout_s` seconds pass or the job ends first.
+        """
         return self.wait(f"step {step}", lambda s: s["step"] >= step, timeout_s)
 
     def wait_members(self, count: int, timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Wait until the current view has at least `count` live members, and return the status. Raises Hung like
-        :meth:`wait`.
+        """Wait until at least `count` live workers train together, and return the job's status.
+
+        Raises:
+            Hung: If `timeout_s` seconds pass or the job ends first.
         """
         return self.wait(f"{count} members", lambda s: len(members(s)) >= count, timeout_s)
 
     def wait_out(self, worker: str, timeout_s: float = HANG_S) -> dict[str, Any]:
-        """Wait until `worker` is not a live member of the current view, and return the status. Raises Hung like
-        :meth:`wait`.
+        """Wait until the worker with the id `worker` no longer takes part in training, and return the job's status.
+
+        Raises:
+            Hung: If `timeout_s` seconds pass or the job ends first.
         """
         return self.wait(f"a view without {worker}", lambda s: worker not in {w["id"] for w in members(s)}, timeout_s)
 
     def wait_settled(self, count: int, timeout_s: float = HANG_S) -> set[str]:
-        """Wait until a formed view has exactly `count` members and no other worker process exists.
+        """Wait until exactly `count` workers are connected to each other and no other worker process exists.
 
         Returns:
-            The members' ids.
+            The workers' ids.
 
         Raises:
-            Hung: If the timeout expires or the job ends first.
+            Hung: If `timeout_s` seconds pass or the job ends first.
         """
 
         def is_settled(status: dict[str, Any]) -> bool:
@@ -253,14 +261,18 @@ class LiveJob:
         return {str(w["id"]) for w in members(status)}
 
     def wait_leader(self, other_than: int | None = None, timeout_s: float = HANG_S) -> int:
-        """Wait for a leader whose pid is not `other_than`, and return its pid. Raises Hung like :meth:`wait`."""
+        """Wait for a leading coordinator whose pid is not `other_than`, and return its pid.
+
+        Raises:
+            Hung: If `timeout_s` seconds pass or the job ends first.
+        """
         status = self.wait("a leader", lambda s: (leader(s) or {"pid": other_than})["pid"] != other_than, timeout_s)
         found = leader(status)
         assert found is not None
         return int(found["pid"])
 
     def processes(self) -> list[int]:
-        """Return the pids of all live processes of this job, found by their marker."""
+        """Return the pids of all live processes of this job, including orphaned processes."""
         return marked(self.marker)
 
     def workers(self) -> list[int]:
@@ -295,14 +307,14 @@ class LiveJob:
         _signal(pid, sig)
 
     def kill_worker(self, worker: str | None = None, sig: int = signal.SIGKILL) -> str:
-        """Send a signal to a member of the current view, first waiting until the view has one.
+        """Send a signal to a worker that takes part in training, first waiting until there is such a worker.
 
         Args:
-            worker: The member's id. By default, the last member in the status.
+            worker: The worker's id. By default, the last such worker in the status.
             sig: The signal to send.
 
         Returns:
-            The member's id.
+            The worker's id.
         """
         status = self.wait_members(1)
         row = next(w for w in reversed(members(status)) if worker in (None, w["id"]))
@@ -326,7 +338,8 @@ class LiveJob:
             grace_s: How long its other processes then have before they count as leftovers.
 
         Returns:
-            The job's result.
+            An object with the attributes `code` (the exit code), `output`, `summary` (a dict, or None), `wall_s` (the
+            duration in seconds) and `leftovers` (the processes that have outlived the job).
 
         Raises:
             Hung: If ``orch run`` does not exit in time.
@@ -385,9 +398,16 @@ def leader(status: Mapping[str, Any]) -> dict[str, Any] | None:
 
 
 def run_job(folder: Path, script: Path | str, *args: str, **options: Any) -> Ended:
-    """Run a job to its end without injecting faults, and return its result.
+    """Run a job to its end without injecting faults, and return the result of :meth:`LiveJob.finish`.
 
-    The arguments are those of :class:`LiveJob`. Raises Hung if the job does not end within HANG_S.
+    Args:
+        folder: The job's working directory.
+        script: The training script.
+        *args: The script's arguments.
+        **options: Further arguments for :class:`LiveJob`, such as `workers`.
+
+    Raises:
+        Hung: If the job does not end within the default timeout of :meth:`LiveJob.finish`.
     """
     with LiveJob(folder, script, *args, **options) as job:
         return job.finish()
@@ -412,7 +432,7 @@ def run_plain(
         env: Additional environment variables.
 
     Returns:
-        The run's result. Leftover processes are not checked.
+        The same kind of result as from :meth:`LiveJob.finish`. Leftover processes are not checked.
 
     Raises:
         subprocess.TimeoutExpired: If the script does not end within HANG_S.

@@ -110,8 +110,8 @@ class Cluster:
     """The workers of one job, simulated in one process, for running a sync strategy step by step.
 
     Args:
-        make: A function that returns a new strategy. It is called once per member.
-        members: The initial number of members.
+        make: A function that returns a new strategy. It is called once per worker.
+        members: The initial number of workers, which the methods call *members*.
         shards: The shard count.
         parameters: The model's parameters, as (name, tensor) pairs.
         gradients: A function of (step, shard) that returns a gradient, or None, for each parameter.
@@ -126,10 +126,14 @@ class Cluster:
 
     Example::
 
+        class Mean(GradientSync):
+            async def reduce(self, bucket, comm):
+                return await comm.mean(bucket.grad)
+
         shapes = {"weight": (4, 3)}
         parameters = [("weight", torch.zeros(4, 3))]
-        cluster = Cluster(AllReduce, 2, shards=4, parameters=parameters, gradients=random_gradients(shapes))
-        gradients = cluster.train(even(2, 4))
+        cluster = Cluster(Mean, 2, shards=4, parameters=parameters, gradients=random_gradients(shapes))
+        gradients = cluster.train([[0, 1], [2, 3]])  # each worker computes two shards
     """
 
     def __init__(
@@ -295,7 +299,7 @@ class Cluster:
 
 
 def same_bits(left: Tensor, right: Tensor) -> bool:
-    """Return whether two CPU tensors have the same dtype, shape and bytes."""
+    """Return whether the CPU tensors `left` and `right` have the same dtype, shape and bytes."""
     return left.dtype == right.dtype and left.shape == right.shape and bytes(left.numpy()) == bytes(right.numpy())
 
 
@@ -375,8 +379,11 @@ class SyncSuite:
         raise NotImplementedError
 
     def cluster(self, members: int, gradients: Gradients | None = None) -> Cluster:
-        """Return a cluster of `members` workers with the suite's model, and random gradients unless `gradients` is
-        given.
+        """Return a simulated cluster that runs the strategy on the suite's test model.
+
+        Args:
+            members: The number of workers.
+            gradients: A function of (step, shard) that returns each parameter's gradient. By default they are random.
         """
         return Cluster(
             self.make,

@@ -16,17 +16,31 @@ if save_votes.current is not None:  # at import, because a DataLoader starts bef
 
 
 def should_save() -> bool:
-    """Return whether to save now, which is the same on all ranks. Call it once after each step.
+    """Return whether the script should save a checkpoint now. Call this on every rank, once after each step.
 
-    It is true before a planned end, after `orch checkpoint now`, and at intervals. From the first call on, SIGTERM
-    makes it true instead of ending the process or running the script's own handler.
+    From the first call on, SIGTERM makes the result true instead of ending the process or running the script's own
+    signal handler. See docs/reference/autosave.md.
+
+    Returns:
+        True before orch stops or restarts the ranks on purpose, after `orch checkpoint now`, and at regular intervals.
+        All ranks get the same result. Outside of `orch torchrun`, the result is always False.
+
+    Example::
+
+        if should_save():
+            torch.save(model.state_dict(), f"rank-{rank}.pt")
+            saved()
     """
     votes = _votes()
     return votes is not None and votes.vote()
 
 
 def saved() -> None:
-    """Report that this rank's part of a checkpoint is on the disk. Before a planned end, the call does not return."""
+    """Report that this rank has written its part of a checkpoint. Call this on every rank after each save.
+
+    If orch is waiting for the checkpoint in order to stop or restart the ranks, the call does not return. Outside of
+    `orch torchrun`, the call does nothing.
+    """
     if (votes := _votes()) is not None:
         votes.vote()  # waits for all ranks, and notices an end that was announced during the save
         votes.attempted()

@@ -1,4 +1,4 @@
-"""Reading of a job's curves as arrays, across its hosts, its deaths and the runs that it has resumed."""
+"""A reader that merges the values logged by all of a job's hosts and runs into NumPy arrays."""
 
 import math
 import re
@@ -31,10 +31,18 @@ _CHECKPOINT = re.compile(r"-step-(\d+)-(\d+)")  # in a checkpoint's name: its st
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The recorded points of one name, in the order of their steps. Each step occurs at most once."""
+    """The history of one logged value, such as the loss, as three arrays of equal length.
+
+    Index a curve with a slice, an index array or a mask to select points, as in ``curve[curve.step >= 100]``.
+
+    Attributes:
+        step: The step of each point, in ascending order. Each step occurs at most once.
+        time: The Unix time of each point, in seconds.
+        value: The logged value at each point.
+    """
 
     step: NDArray[np.int64]
-    time: NDArray[np.float64]  # Unix time, seconds
+    time: NDArray[np.float64]
     value: NDArray[np.float64]
 
     def __getitem__(self, rows: "slice | NDArray[np.intp] | NDArray[np.bool_]") -> "Curve":
@@ -43,44 +51,62 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """A point at which a job has continued from a checkpoint."""
+    """A point at which a job has continued from a checkpoint.
+
+    Attributes:
+        step: The step of the checkpoint.
+        time: The Unix time of the resume, in seconds.
+        checkpoint: The name of the checkpoint.
+    """
 
     step: int
-    time: float  # Unix time, seconds
+    time: float
     checkpoint: str
 
 
 @dataclass(frozen=True, slots=True)
 class Curves:
-    """Everything that a job has recorded."""
+    """All values that a job has logged, and the points at which the job was resumed.
 
-    steps: Mapping[str, Curve] = field(default_factory=dict)  # by name; `step` counts from 0
-    evaluations: Mapping[str, Curve] = field(default_factory=dict)  # `step` is the number of steps before each
-    resumes: tuple[Resume, ...] = ()  # oldest first
+    Attributes:
+        steps: The curves of the values logged in training steps, by name. Steps are counted from 0.
+        evaluations: The curves of evaluation results, by name. A point's step is the number of training steps that were
+            completed before the evaluation.
+        resumes: The points at which the job has continued from a checkpoint, oldest first.
+    """
+
+    steps: Mapping[str, Curve] = field(default_factory=dict)
+    evaluations: Mapping[str, Curve] = field(default_factory=dict)
+    resumes: tuple[Resume, ...] = ()
 
 
 def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = (), with_norms: bool = False) -> Curves:
-    """Return the curves of a run, preceded by those of the runs whose checkpoints have led to it.
+    """Read the values that a job has logged, including the values from before the job was resumed.
+
+    To read a job by its name, use :func:`orch_jobs.curves` instead.
 
     Args:
-        folders: The job's folders. A job on several hosts may have one for each.
-        started_at: The start of the run, as in ``job.json``.
-        asked: The checkpoints from which the run was asked to resume, oldest first. They count if it has not
-            recorded which one it has restored.
-        with_norms: Whether to include the curve GRADIENT_NORM, by which `orch replay` verifies steps.
+        folders: The job's folders. A job on several hosts may have one folder for each host.
+        started_at: The field ``started_at`` of the job's ``job.json``, which identifies one run (start) of the job.
+        asked: The checkpoints from which the run was asked to resume, oldest first. This list is used only if the run
+            has not recorded which checkpoint it restored.
+        with_norms: Whether to include the gradient norms that `orch replay` uses to verify steps.
+
+    Returns:
+        The curves of the run, preceded by the curves of the earlier runs that it continues.
 
     Raises:
-        ConfigurationError: A file cannot be read, or has a later version of the format.
+        ConfigurationError: A file cannot be read, or has a newer format than this release supports.
     """
     run, origin = run_id(started_at), ""
     runs: dict[str, tuple[Curves, int]] = {}  # the newest first, each with the step at which it left its predecessor
     try:
         while run and run not in runs:
-            own = _of_run([folder / FOLDER / run for folder in folders], origin)
+            own = _read_run([folder / FOLDER / run for folder in folders], origin)
             began = min((int(curve.step[0]) for curve in own.steps.values()), default=math.inf)
             # Workers may have read different checkpoints. The newest counts, unless the run has gone back before it.
-            read_ones = {one.checkpoint: one.step for one in sorted(own.resumes, key=lambda one: one.step)}
-            offered = {name: step for name, step in read_ones.items() if not name.startswith(run)}
+            restored = {one.checkpoint: one.step for one in sorted(own.resumes, key=lambda one: one.step)}
+            offered = {name: step for name, step in restored.items() if not name.startswith(run)}
             offered = offered or {name: int(at[1]) for name in asked if (at := _CHECKPOINT.search(name))}
             origin = next((name for name in reversed([*offered]) if offered[name] <= began), "")
             resumes = tuple(one for one in own.resumes if one.checkpoint == origin or one.checkpoint.startswith(run))
@@ -104,8 +130,8 @@ def _blocks(run: Path) -> Iterator[Block]:
             yield from read_file(file)
 
 
-def _of_run(folders: Sequence[Path], continued: str) -> Curves:
-    """Return the curves of one run, from its folders on all hosts. A later run may have `continued` a checkpoint."""
+def _read_run(folders: Sequence[Path], continued: str) -> Curves:
+    """Read one run's curves from all hosts. `continued` is the checkpoint from which the next run resumed, or ""."""
     columns: defaultdict[tuple[str, str], _Columns] = defaultdict(_Columns)
     resumes: dict[str, Resume] = {}
     firsts: dict[int, tuple[int, float]] = {}  # the first recorded step of each view, and its time
@@ -119,9 +145,11 @@ def _of_run(folders: Sequence[Path], continued: str) -> Curves:
         for name in block.values:
             columns[block.kind, name].add(block, name)
     own = [one for one in resumes.values() if one.checkpoint.startswith(folders[0].name)]
-    void = _dead_ends(firsts, own, continued)
-    began = {view: step for view, (step, _) in firsts.items() if view not in void}
-    curves = {key: found.curve(began, void, earliest=key[0] == EVALUATION) for key, found in sorted(columns.items())}
+    abandoned = _abandoned_views(firsts, own, continued)
+    began = {view: step for view, (step, _) in firsts.items() if view not in abandoned}
+    curves = {
+        key: found.curve(began, abandoned, earliest=key[0] == EVALUATION) for key, found in sorted(columns.items())
+    }
     steps, evaluations = (
         {name: curve for (kind, name), curve in curves.items() if kind == wanted and len(curve.step)}
         for wanted in (STEP, EVALUATION)
@@ -129,30 +157,31 @@ def _of_run(folders: Sequence[Path], continued: str) -> Curves:
     return Curves(steps, evaluations, tuple(sorted(resumes.values(), key=lambda one: one.time)))
 
 
-def _dead_ends(firsts: Mapping[int, tuple[int, float]], resumes: Sequence[Resume], continued: str) -> list[int]:
-    """Return the views that went back before a checkpoint, which was continued later all the same.
+def _abandoned_views(firsts: Mapping[int, tuple[int, float]], resumes: Sequence[Resume], continued: str) -> list[int]:
+    """Return the numbers of the views (sets of workers) whose steps do not lead to the job's final weights.
 
-    That happens if a checkpoint is unreadable for a while, or if the user chooses it. `resumes` are those from the
-    run's own checkpoints.
+    Such a view restarted from an older checkpoint, but the job later resumed from the newer checkpoint after all. That
+    happens if a checkpoint is unreadable for a while, or if the user chooses the checkpoint. `resumes` has only the
+    resumes from the run's own checkpoints.
     """
-    views, void = sorted(firsts), list[int]()
+    views, abandoned = sorted(firsts), list[int]()
     while views:
         if found := _CHECKPOINT.search(continued):
             step, written_in = int(found[1]), int(found[2])
             # A member may record the last step before a checkpoint in the next view, without having gone back.
             back = [view for view in views if view > written_in and firsts[view][0] < step - 1]
             while back and views and views[-1] >= back[0]:
-                void.append(views.pop())
+                abandoned.append(views.pop())
         if len(views) < 2:
             break
         (step, until), since = firsts[views.pop()], firsts[views[-1]][1]
         restored = [one for one in resumes if one.step <= step and since < one.time <= until]
         continued = max(restored, key=lambda one: one.step).checkpoint if restored else continued
-    return void
+    return abandoned
 
 
 class _Columns:
-    """The rows of one name, in any order and with repetitions."""
+    """The raw records of one logged value, which may be unordered and may repeat steps."""
 
     def __init__(self) -> None:
         self._view, self._step, self._time, self._value = array("q"), array("q"), array("d"), array("d")
@@ -165,16 +194,17 @@ class _Columns:
         self._time.fromlist(block.time)
         self._value.fromlist(block.values[name])
 
-    def curve(self, began: Mapping[int, int], void: Sequence[int], *, earliest: bool) -> Curve:
-        """Return one point per step, without the `void` views, and without points before which a later view began.
+    def curve(self, began: Mapping[int, int], abandoned: Sequence[int], *, earliest: bool) -> Curve:
+        """Return one point per step, leaving out the `abandoned` views and the steps that a rollback has undone.
 
-        The `earliest` of repeated rows counts, or else that of the latest view and its first member.
+        If a step has several records, use the record from the first worker of the latest view. With `earliest`, use the
+        oldest record instead.
         """
         found, view = Curve(*map(np.asarray, (self._step, self._time, self._value))), np.asarray(self._view)
         views = sorted(began)
         limits = np.minimum.accumulate([math.inf, *(began[one] for one in reversed(views))])[::-1]
         is_kept = found.step <= limits[np.searchsorted(views, view, side="right")]
-        is_kept &= ~np.isin(view, void)
+        is_kept &= ~np.isin(view, abandoned)
         found, view, leads = found[is_kept], view[is_kept], np.asarray(self._leads)[is_kept]
         if (np.diff(found.step) > 0).all():
             return found

@@ -65,19 +65,27 @@ def attach(session: Session) -> None:
 
 
 class Run:
-    """A training script's interface to its job. Get it from ``orch.init()``.
+    """A training script's interface to its job. Get the object from :func:`init`.
 
     Each global batch is split into *shards* (micro-batches), which the workers divide among themselves. A *pass* is the
-    forward and backward computation of one shard, and may be repeated after a failure. The *post-backward code*, such
-    as ``optimizer.step()``, runs once per step on every worker.
+    forward and backward computation of one shard, and may be repeated after a failure. The *post-backward code* is the
+    rest of the loop's body, such as ``optimizer.step()``, and runs once per step on every worker. For the rules that a
+    training loop must follow, see docs/reference/training-api.md.
 
     Example::
 
+        import torch
+        import torch.nn.functional as F
+        import orch_core as orch
+
         run = orch.init()
-        model = Net().to(run.device)
+        inputs = torch.randn(256, 20)
+        dataset = torch.utils.data.TensorDataset(inputs, (inputs.sum(1) > 0).long())
+        model = torch.nn.Linear(20, 2).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.prepare(model, optimizer)
-        for epoch in run.epochs(10):
+
+        for epoch in run.epochs(2):
             for x, y in run.loader(dataset, batch_size=64, shuffle=True):
                 optimizer.zero_grad()
                 loss = F.cross_entropy(model(x), y)
@@ -100,7 +108,7 @@ class Run:
 
     @property
     def device(self) -> torch.device:
-        """The accelerator that this worker uses, else the CPU."""
+        """The accelerator that this worker uses, or the CPU if the worker has no accelerator."""
         return self._session.claimed_device
 
     @property
@@ -134,8 +142,8 @@ class Run:
     def step_is_skipped(self) -> bool:
         """Whether the current step is skipped, by the guard or by ``--skip-steps``. Read it in post-backward code.
 
-        Prepared optimizers then change nothing by themselves. Use this to leave out other updates, such as that of a
-        moving average of the weights. See docs/reference/guard.md.
+        In a skipped step, the optimizers given to :meth:`prepare` do nothing. Use this flag to skip your own updates,
+        such as a moving average of the weights. See docs/reference/guard.md.
         """
         steps = self._session.steps
         return steps.started and steps.guard.is_skipped
@@ -301,7 +309,7 @@ class Run:
             shuffle: Whether to read a map-style data set in a new random order in each epoch. The default is False.
             sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
             batch_sampler: Like `sampler`, but yields whole global batches.
-            num_workers: The number of data-loading processes of each worker. With 0 the script's process loads.
+            num_workers: The number of data-loading processes of each worker. With 0, the worker loads the data itself.
             collate_fn: Combines the samples of one shard.
             pin_memory: Whether to pin the samples' memory before they are moved to a GPU.
             drop_last: Whether to skip an epoch's last batch if it is incomplete.
@@ -314,7 +322,8 @@ class Run:
 
         Returns:
             An iterable that can be looped over in every epoch. For a map-style data set, its `len` is the number of
-            batches in an epoch.
+            batches in an epoch. Its attribute `means` has the means of the values logged for the latest batch, and
+            `is_last` is true during the last batch of the loop.
 
         Raises:
             ConfigurationError: An argument is invalid.
@@ -360,16 +369,24 @@ class Run:
                 optimizer.step()
                 optimizer.zero_grad()
 
-        The arguments that are not listed here are the same as for :meth:`loader`.
-
         Args:
             dataset: A map-style or iterable data set, but not a DataLoader.
             batch_size: The global batch size, over all workers.
             shuffle: Whether to shuffle. Unlike with a DataLoader, a map-style data set is shuffled unless this is
                 False.
+            sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
+            batch_sampler: Like `sampler`, but yields whole global batches.
+            collate_fn: Combines the samples of one shard.
+            num_workers: The number of data-loading processes of each worker. With 0, the worker loads the data itself.
+            pin_memory: Whether to pin the samples' memory before they are moved to a GPU.
+            drop_last: Whether to skip an epoch's last batch if it is incomplete.
+            persistent_workers: Whether to keep the data-loading processes between epochs.
+            worker_init_fn: Called in each data-loading process with that process's number.
 
         Returns:
             An iterable of batches. A loop over a batch yields this worker's shards, collated and on :attr:`device`.
+            A batch also has the attributes `size` (its number of samples), `number` (its index in the loop), `is_last`,
+            `part` (the range of the current shard's samples) and `means` (the means of its logged values).
 
         Raises:
             ConfigurationError: An argument is invalid.
@@ -411,7 +428,8 @@ class Run:
 
         Args:
             dataset: The data set to evaluate on.
-            batch_size: The number of samples that a worker gets at a time, or at most each of its processes.
+            batch_size: The number of samples that a worker gets at a time. With ``--procs-per-worker``, each of the
+                worker's processes gets at most this many.
             collate_fn: As for :meth:`loader`.
             num_workers: As for :meth:`loader`.
             pin_memory: As for :meth:`loader`.
@@ -451,7 +469,8 @@ class Run:
         """Return the sum of one number over all workers. The result is equal on all of them.
 
         Call this on all workers, in post-backward code or between the loops over batches. A worker's own count is lost
-        if the worker dies, so use :meth:`log` for results. With ``--procs-per-worker``, each slice adds its number.
+        if the worker dies, so use :meth:`log` for results. With ``--procs-per-worker``, a worker contributes one number
+        for each position along the "dp" dimension of :meth:`mesh`.
 
         Args:
             value: This worker's number.
@@ -469,7 +488,7 @@ class Run:
         """Collect one value from each worker and return all of them to every worker.
 
         Call this on all workers, in post-backward code or between the loops over batches. With ``--procs-per-worker``,
-        each slice gives a value.
+        a worker contributes one value for each position along the "dp" dimension of :meth:`mesh`.
 
         Args:
             value: A number, string or tensor, or a list or dict of these. Tensors arrive on the CPU.
@@ -493,8 +512,8 @@ class Run:
         makes all calls itself.
 
         Args:
-            act: The function to call. It must return what :meth:`gather` accepts. Its random numbers depend on the
-                item's index, not on the worker.
+            act: The function to call. Its result must have a type that :meth:`gather` accepts. Its random numbers
+                depend on the item's index, not on the worker.
             items: The arguments, which must be the same on all workers.
 
         Returns:
@@ -510,10 +529,11 @@ class Run:
         """Call a function on one worker while the others wait, for example to write a folder.
 
         Call this on all workers, in post-backward code or between the loops over batches. If the chosen worker dies
-        before it has finished, another worker calls the function. Of a worker's processes, local rank 0 calls it.
+        before it has finished, another worker calls the function. If that worker has several processes, only the
+        process with local rank 0 makes the call.
 
         Args:
-            act: The function to call. It must return what :meth:`gather` accepts.
+            act: The function to call. Its result must have a type that :meth:`gather` accepts.
 
         Returns:
             The function's result, on every worker. Where workers do not wait for each other (before the first step,
@@ -529,7 +549,7 @@ class Run:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
 
         With ``--procs-per-worker``, call this before ``loss.backward()``, with the count of this process's samples.
-        A constant then weighs slices equally, not shards.
+        A constant count then gives equal weight to each process's part of a shard, rather than to each shard.
 
         Args:
             count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss
@@ -541,13 +561,14 @@ class Run:
         self._session.loops.weigh(count)
 
     def stop(self) -> None:
-        """End training after the current step, or after the next one if another worker has already begun that."""
+        """End training after the current step. If another worker has already begun the next step, finish that too."""
         self._session.stop()
 
     def save(self, path: Any, obj: Any) -> None:
-        """Write an object to a file atomically with ``torch.save``. Of the workers that call this, one per host writes.
+        """Write an object to a file atomically with ``torch.save``.
 
-        The call is skipped while a joining or resumed worker fast-forwards to the middle of an epoch.
+        All workers may call this method, and only one worker per host writes the file. The call does nothing while a
+        new or resumed worker is still skipping ahead to the job's current step.
 
         Sharded tensors in dicts, lists and tuples are saved whole. All processes of a worker must then make the call.
 
