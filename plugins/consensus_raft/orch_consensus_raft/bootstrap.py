@@ -25,53 +25,57 @@ from orch_core.contracts.ids import CoordinatorId
 
 
 def first_configuration(voters: Disks) -> Configuration:
-    """Return the configuration of a new group, with a group id that all founders derive from their disk ids."""
+    """Return a new Raft group's configuration, with a group id that is derived from the voters' disk ids."""
     digest = hashlib.sha256(repr(sorted(voters.items())).encode()).digest()
     return Configuration(voters, group=int.from_bytes(digest[:8]))
 
 
-class Founding:
-    """The bootstrap state of a replica that is not in the configuration yet: the introductions it has received."""
+class Bootstrap:
+    """The state of a new replica while the initial members (the founders) exchange their disk ids."""
 
     def __init__(self, me: CoordinatorId, disk: DiskId, others: Sequence[CoordinatorId]) -> None:
         self._me, self._disk, self._others = me, disk, others
-        self._heard: dict[CoordinatorId, tuple[DiskId, Disks]] = {}
+        self._introductions: dict[CoordinatorId, tuple[DiskId, Disks]] = {}
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """The peers that have not introduced themselves yet. The bootstrap needs all peers."""
-        return tuple(peer for peer in self._others if peer not in self._heard)
+        """The peers that have not sent their disk id yet. The bootstrap cannot finish without them."""
+        return tuple(peer for peer in self._others if peer not in self._introductions)
 
     @property
     def is_refused(self) -> bool:
-        """Whether some peer's configuration lists this replica with a different disk."""
-        known = [configuration.get(self._me, NO_DISK) for _, configuration in self._heard.values()]
+        """Whether a peer has recorded another disk id for this replica, which means that this replica lost its log."""
+        known = [configuration.get(self._me, NO_DISK) for _, configuration in self._introductions.values()]
         return any(disk not in (NO_DISK, self._disk) for disk in known)
 
-    def hear(self, peer: CoordinatorId, disk: DiskId, voters: Disks) -> None:
-        """Record the disk id and the persisted voters from an introduction, if `peer` is a founder."""
+    def record_introduction(self, peer: CoordinatorId, disk: DiskId, voters: Disks) -> None:
+        """Record the disk id and the persisted voters that `peer` has sent, if `peer` is an initial member."""
         if peer in self._others:
-            self._heard[peer] = disk, voters
+            self._introductions[peer] = disk, voters
 
-    def lose(self, peer: CoordinatorId) -> None:
-        """Forget the introduction of a disconnected `peer`, because it may return with another disk."""
-        self._heard.pop(peer, None)
+    def forget_introduction(self, peer: CoordinatorId) -> None:
+        """Forget the disk id of a disconnected peer, because the peer may reconnect with another disk."""
+        self._introductions.pop(peer, None)
 
-    def next(self, written: Disks) -> Disks | None:
-        """Return the next voters to persist after `written`, or None if the bootstrap is blocked or done."""
-        if self.missing or self._me in written:
+    def next_voters(self, persisted: Disks) -> Disks | None:
+        """Return the voters that the next bootstrap phase must persist, or None if the bootstrap is waiting or done."""
+        if self.missing or self._me in persisted:
             return None
-        others = {peer: disk for peer, (disk, _) in self._heard.items()}
-        whole = {**others, self._me: self._disk}
-        if others and not written:
-            return others if all(self._agrees(peer, whole) for peer in others) else None
-        return whole if all(self._has_written(peer, {**written, self._me: self._disk}) for peer in others) else None
+        others = {peer: disk for peer, (disk, _) in self._introductions.items()}
+        all_voters = {**others, self._me: self._disk}
+        if others and not persisted:
+            return others if all(self._is_consistent(peer, all_voters) for peer in others) else None
+        return (
+            all_voters
+            if all(self._has_persisted(peer, {**persisted, self._me: self._disk}) for peer in others)
+            else None
+        )
 
-    def _agrees(self, peer: CoordinatorId, whole: Disks) -> bool:
-        """Return whether everything that `peer` has persisted so far is consistent with the configuration `whole`."""
-        return self._heard[peer][1].items() <= whole.items()
+    def _is_consistent(self, peer: CoordinatorId, all_voters: Disks) -> bool:
+        """Return whether every disk id that `peer` has persisted matches the disk id in `all_voters`."""
+        return self._introductions[peer][1].items() <= all_voters.items()
 
-    def _has_written(self, peer: CoordinatorId, whole: Disks) -> bool:
-        """Return whether `peer` has persisted the configuration `whole`, apart from its own entry."""
-        disk, written = self._heard[peer]
-        return {**written, peer: disk} == whole
+    def _has_persisted(self, peer: CoordinatorId, all_voters: Disks) -> bool:
+        """Return whether `peer` has persisted the disk ids of all other replicas in `all_voters`."""
+        disk, persisted = self._introductions[peer]
+        return {**persisted, peer: disk} == all_voters

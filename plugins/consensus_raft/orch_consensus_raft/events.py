@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from orch_consensus_raft.messages import UNNAMED, DiskId, Entry, HardState, Message, Snapshot
+from orch_consensus_raft.messages import LEGACY_DISK, DiskId, Entry, HardState, Message, Snapshot
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.ids import CoordinatorId, Term
 
@@ -12,16 +12,16 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """An event: a message has arrived from `sender`, whose connection was opened with the disk id `disk`."""
+    """An input of the Raft node: a message from `sender`, whose log has the disk id `disk`."""
 
     sender: CoordinatorId
     message: Message
-    disk: DiskId = UNNAMED
+    disk: DiskId = LEGACY_DISK
 
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """An event: the leader of `term` proposes a new document."""
+    """A request that the leader of `term` replicate a new version of the document (the replicated state)."""
 
     term: Term
     document: bytes
@@ -29,35 +29,38 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Persisted:
-    """An event: every Persist up to `sequence` is durable, and the messages that waited for them have been sent."""
+    """An input of the Raft node: all disk writes (`Persist` effects) up to number `sequence` are durable.
+
+    The messages that waited for these writes have been sent.
+    """
 
     sequence: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerReset:
-    """An event: an established connection to or from `peer` has broken."""
+    """An input of the Raft node: an established connection to or from `peer` has broken."""
 
     peer: CoordinatorId
 
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected:
-    """An event: the connections to and from `peer` are both up."""
+    """An input of the Raft node: the connections to and from `peer` are both up."""
 
     peer: CoordinatorId
 
 
 @dataclass(frozen=True, slots=True)
 class Resign:
-    """An event: this replica is asked to give up its leadership of `term`, so that another replica is elected."""
+    """A request that the leader of `term` step down, so that another replica is elected."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """An input of the Raft node: an operator tells the leader of `term` that `replica` has lost its disk for good."""
+    """A request that the leader of `term` remove the lost disk of `replica`, so that a new disk can get its vote."""
 
     term: Term
     replica: CoordinatorId
@@ -65,9 +68,10 @@ class Replace:
 
 @dataclass(frozen=True, slots=True)
 class AddLearner:
-    """An event: the leader of `term` is asked to add `replica`, which listens on `address`, as a learner.
+    """A request that the leader of `term` add `replica`, which listens on `address`, as a non-voting learner.
 
-    `founders` has the addresses that the leader was started with. They enter the configuration, for joined replicas.
+    `founders` has the addresses that the leader was started with. They are stored in the configuration, so that
+    replicas that join later can reach the initial members.
     """
 
     term: Term
@@ -78,7 +82,7 @@ class AddLearner:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """An event: the leader of `term` is asked to make the learner `replica` a voter."""
+    """A request that the leader of `term` make the learner `replica` a voter."""
 
     term: Term
     replica: CoordinatorId
@@ -86,7 +90,7 @@ class Promote:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """An event: the leader of `term` is asked to remove the voter or learner `replica`."""
+    """A request that the leader of `term` remove the voter or learner `replica`."""
 
     term: Term
     replica: CoordinatorId
@@ -94,7 +98,7 @@ class Remove:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """An event: the leader of `term` is asked to begin a transfer of its leadership to `replica`."""
+    """A request that the leader of `term` begin to transfer its leadership to `replica`."""
 
     term: Term
     replica: CoordinatorId
@@ -102,7 +106,7 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """An event that only lets the node check its timers."""
+    """An input that makes the Raft node check its election and heartbeat timers."""
 
 
 Change = AddLearner | Promote | Remove | Replace
@@ -115,7 +119,7 @@ Event = Received | Request | Persisted | PeerReset | PeerConnected | Resign | Ti
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """An effect: send `message` to `peer`. Delivery is not guaranteed."""
+    """An output of the Raft node: send `message` to `peer`. Delivery is not guaranteed."""
 
     peer: CoordinatorId
     message: Message
@@ -123,10 +127,10 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """An effect: make state durable, and afterwards send the messages in `then`.
+    """An output of the Raft node: write state to disk, and afterwards send the messages in `then`.
 
-    The steps are: write `state`; if there is a `snapshot`, replace the log with it; write `entries` from index `first`
-    on. If `writes` is false there is nothing to write, and `then` only waits for the earlier Persists.
+    The driver first writes `state`. If there is a `snapshot`, it replaces the log. The driver then writes `entries`,
+    starting at index `first`. If `writes` is false, nothing is written, and the messages only wait for earlier writes.
     """
 
     sequence: int
@@ -140,14 +144,14 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """An effect: everything up to and including `snapshot` is committed."""
+    """An output of the Raft node: all entries up to the index of `snapshot` are committed."""
 
     snapshot: Snapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Lead:
-    """An effect: this replica leads `term` and has committed its first entry of that term."""
+    """An output of the Raft node: this replica leads `term` and has committed its first entry of that term."""
 
     term: Term
     document: Committed | None
@@ -155,7 +159,7 @@ class Lead:
 
 @dataclass(frozen=True, slots=True)
 class StepDown:
-    """An effect: this replica is no longer the leader of `term`."""
+    """An output of the Raft node: this replica is no longer the leader of `term`."""
 
     term: Term
     reason: str
@@ -163,31 +167,38 @@ class StepDown:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """An effect: the request is fulfilled if `index` has been applied already, or is applied before a StepDown."""
+    """The Raft node's response to a request that it has accepted.
+
+    The request succeeds once the log is applied up to `index`, unless the leader steps down first.
+    """
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Postpone:
-    """An effect: an earlier change is not committed yet. Repeat the request when `index` has been applied."""
+    """The Raft node's response to a membership change that must wait for an earlier, uncommitted change.
+
+    The caller repeats the request when the log has been applied up to `index`.
+    """
 
     index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """An effect: the request was rejected. If `leads` is true, this replica is the leader, so asking another is
-    pointless.
+    """The Raft node's response to a request that it has rejected.
+
+    If `is_leader` is true, the leader itself rejected the request, so a retry on another replica is pointless.
     """
 
     reason: str
-    leads: bool = False
+    is_leader: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """An effect: a message from `sender` was impossible or from another group, and should be logged."""
+    """An output of the Raft node: log that a message was dropped, because it was invalid or from another group."""
 
     sender: CoordinatorId
     reason: str

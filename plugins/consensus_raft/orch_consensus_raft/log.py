@@ -8,7 +8,7 @@ one entry.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from orch_consensus_raft.messages import Configuration, Entry, Saved, Snapshot
+from orch_consensus_raft.messages import Configuration, Entry, PersistentState, Snapshot
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.ids import Term
 
@@ -20,7 +20,7 @@ class Log:
     the log, committed or not, because a configuration takes effect as soon as it is appended (thesis 4.1).
     """
 
-    def __init__(self, saved: Saved) -> None:
+    def __init__(self, saved: PersistentState) -> None:
         self.base: Snapshot = saved.snapshot
         self._tail: list[Entry] = list(saved.entries)
         self.configuration = self._newest_configuration()
@@ -35,7 +35,7 @@ class Log:
         return self._tail[-1].term if self._tail else self.base.term
 
     @property
-    def has_open_change(self) -> bool:
+    def has_pending_change(self) -> bool:
         """Whether the log has a configuration entry that is not known to be committed."""
         return any(entry.configuration is not None for entry in self._tail)
 
@@ -55,7 +55,7 @@ class Log:
         at = index - self.base.index - 1
         return self._tail[at].term if 0 <= at < len(self._tail) else None
 
-    def behind(self, index: int) -> tuple[Entry, ...]:
+    def entries_after(self, index: int) -> tuple[Entry, ...]:
         """Return the entries after `index`, which must not be below the snapshot's index."""
         return tuple(self._tail[index - self.base.index :])
 
@@ -85,7 +85,7 @@ class Log:
         self._tail.extend(entries)
         self.configuration = self._newest_configuration()
 
-    def found(self, configuration: Configuration) -> None:
+    def bootstrap(self, configuration: Configuration) -> None:
         """Set the bootstrap configuration, which is stored in the snapshot because no entry carries it."""
         self.base = replace(self.base, configuration=configuration)
         self.configuration = configuration

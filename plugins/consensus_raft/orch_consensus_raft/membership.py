@@ -5,8 +5,8 @@ from its predecessor by at most one voter, so their majorities overlap. A leader
 one is committed, and so is an entry of its own term. Without the second rule, two leaders could each make a different
 change to the same configuration, and the majorities of those two need not overlap.
 
-**Learners** (thesis 4.2.1) receive the state but count for nothing, and do not campaign. It is the candidate that
-decides whose vote counts, by its own configuration. Every replica answers every candidate and follows every leader,
+**Learners** (thesis 4.2.1) receive the state, but do not count towards a quorum and do not campaign. A candidate uses
+its own configuration to decide whose votes count. Every replica answers every candidate and follows every leader,
 because its log may lack the entry that added the sender, or the entry that promoted the replica itself.
 
 **Only voters receive uncommitted entries.** All others receive snapshots, which are no larger. A replica that does not
@@ -28,10 +28,11 @@ the log and no entry is uncommitted. It then steps down and sends `Handover` to 
 successor starts an ordinary pre-vote at once. No message overrides a lease or skips the pre-vote, so a delayed
 `Handover` cannot depose a leader.
 
-**Groups.** Two groups can have the same token and know the same replica id: a job may found a new group after losing
-its quorum, and a sole founder that has lost its disk founds another. Their logs are unrelated, although indices and
-terms coincide. Each configuration therefore carries the id of its group, and a replica that has founded or joined a
-group drops the messages of other groups. That includes replies, which may reach a namesake of the replica that asked.
+**Groups.** Two groups can have the same token and the same replica ids. A job may bootstrap a new group after losing
+its quorum, and a group's only initial member bootstraps again after losing its disk. The logs of such groups are
+unrelated, although indices and terms coincide. Each configuration therefore carries the id of its group, and a member
+drops the messages of other groups. It also drops their replies, which may have been meant for another replica with the
+same id.
 """
 
 from collections.abc import Mapping, Set
@@ -43,30 +44,31 @@ from orch_consensus_raft.messages import NO_DISK, Configuration, DiskId
 from orch_consensus_raft.peer_progress import Progress
 from orch_core.contracts.ids import CoordinatorId
 
-SILENT_S = 1.0  # a disk that has answered within this time is not given up
+PRESUMED_DEAD_S = 1.0  # a voter's disk can only be replaced after it has not responded for this long
 
 
 @dataclass(frozen=True, slots=True)
-class Contacts:
-    """A leader's knowledge of the other replicas, on which it bases a membership change."""
+class PeerHealth:
+    """A leader's assessment of which peers respond and have caught up, used to validate membership changes."""
 
     leader: CoordinatorId
-    responding: Set[CoordinatorId]  # voters that have answered within an election timeout, from the listed disk
-    caught_up: Mapping[CoordinatorId, DiskId]  # replicas that have answered as recently, and keep up with the commits
-    maybe_alive: Set[CoordinatorId]  # voters whose listed disk has not been silent for long enough to be given up
+    # voters that have responded within an election timeout, with their configured disk id
+    responding: Set[CoordinatorId]
+    caught_up: Mapping[CoordinatorId, DiskId]  # responding replicas that keep up with the commits
+    maybe_alive: Set[CoordinatorId]  # voters whose configured disk may have responded within PRESUMED_DEAD_S
 
 
 @dataclass(slots=True)
-class Succession:
-    """A leadership transfer in progress, which is abandoned at `until` by the logical clock."""
+class PendingTransfer:
+    """A leadership transfer in progress. The leader aborts it when the node's logical clock passes `deadline`."""
 
     successor: CoordinatorId
     index: int  # the leader's last index when the transfer began
-    until: float
-    confirmed: bool = False  # since then, the successor has acknowledged `index`
+    deadline: float
+    confirmed: bool = False  # whether the successor has acknowledged `index` since the transfer began
 
 
-def survey(
+def assess_peers(
     leader: CoordinatorId,
     configuration: Configuration,
     peers: Mapping[CoordinatorId, Progress],
@@ -74,35 +76,36 @@ def survey(
     clock: float,
     *,
     timeout_s: float,
-) -> Contacts:
-    """Return the leader's contacts at real time `now` and logical time `clock`, given the election timeout.
+) -> PeerHealth:
+    """Return which of the leader's peers respond, which have caught up, and which may still be alive.
 
-    Responses age in real time and silence by the logical clock, so a leader that was stalled refuses changes.
+    `timeout_s` is the election timeout. A peer counts as responding by the real time `now`, but as dead only by the
+    logical time `clock`, which barely advances during a stall. A leader that was stalled therefore refuses changes.
     """
     responding, caught_up, maybe_alive = set(), {}, set()
     for peer, progress in peers.items():
         is_listed = progress.disk == configuration.voters.get(peer, NO_DISK)
-        if progress.disk is not None and now - progress.touched <= timeout_s:
+        if progress.disk is not None and now - progress.last_contact_real <= timeout_s:
             if is_listed:
                 responding.add(peer)
-            if clock - progress.current_at <= timeout_s:
+            if clock - progress.caught_up_at <= timeout_s:
                 caught_up[peer] = progress.disk
-        if (progress.disk is None or is_listed) and clock - progress.heard <= SILENT_S:
+        if (progress.disk is None or is_listed) and clock - progress.last_contact <= PRESUMED_DEAD_S:
             maybe_alive.add(peer)
-    return Contacts(leader, responding, caught_up, maybe_alive)
+    return PeerHealth(leader, responding, caught_up, maybe_alive)
 
 
-def decide(configuration: Configuration, change: Change, contacts: Contacts) -> Configuration | Refuse:
+def next_configuration(configuration: Configuration, change: Change, health: PeerHealth) -> Configuration | Refuse:
     """Return the configuration after `change`, which is equal to `configuration` if the change was already made."""
     match change:
         case AddLearner():
             return _add_learner(configuration, change)
         case Promote():
-            return _promote(configuration, change.replica, contacts)
+            return _promote(configuration, change.replica, health)
         case Remove():
-            return _remove(configuration, change.replica, contacts)
+            return _remove(configuration, change.replica, health)
         case Replace():
-            return _give_up_disk(configuration, change.replica, contacts)
+            return _remove_disk(configuration, change.replica, health)
         case _:
             assert_never(change)
 
@@ -118,38 +121,43 @@ def _add_learner(configuration: Configuration, change: AddLearner) -> Configurat
     return configuration
 
 
-def _promote(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
+def _promote(configuration: Configuration, replica: CoordinatorId, health: PeerHealth) -> Configuration | Refuse:
     if replica in configuration.voters:
         return configuration
     if replica not in configuration.learners:
         return _refuse(f"{replica} is not a replica of this job: add it as a learner first")
-    if replica not in contacts.caught_up:
+    if replica not in health.caught_up:
         return _refuse(f"{replica} has not caught up or does not respond: check that it runs, and try again")
-    promoted = configuration.with_voter(replica, contacts.caught_up[replica])
-    return _if_available(promoted, {contacts.leader, replica, *contacts.responding}, f"promoting {replica}")
+    promoted = configuration.with_voter(replica, health.caught_up[replica])
+    return _require_quorum(promoted, {health.leader, replica, *health.responding}, f"promoting {replica}")
 
 
-def _remove(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
-    if replica == contacts.leader:
+def _remove(configuration: Configuration, replica: CoordinatorId, health: PeerHealth) -> Configuration | Refuse:
+    if replica == health.leader:
         return _refuse(f"{replica} is the leader: transfer the leadership before removing it")
     if replica not in configuration.voters:
         return configuration.without(replica)
-    return _if_available(configuration.without(replica), {contacts.leader, *contacts.responding}, f"removing {replica}")
+    return _require_quorum(configuration.without(replica), {health.leader, *health.responding}, f"removing {replica}")
 
 
-def _give_up_disk(configuration: Configuration, replica: CoordinatorId, contacts: Contacts) -> Configuration | Refuse:
-    if replica == contacts.leader:
+def _remove_disk(configuration: Configuration, replica: CoordinatorId, health: PeerHealth) -> Configuration | Refuse:
+    if replica == health.leader:
         return _refuse(f"{replica} leads, so it is not dead")
     if replica not in configuration.voters:
         return _refuse(f"{replica} is no voter of this job, which has {', '.join(sorted(configuration.voters))}")
-    if replica in contacts.maybe_alive:
+    if replica in health.maybe_alive:
         return _refuse(f"{replica} has just answered: to replace it, stop it first")
-    responding = {contacts.leader, *contacts.responding}
-    return _if_available(configuration.with_voter(replica, NO_DISK), responding, f"replacing {replica}")
+    responding = {health.leader, *health.responding}
+    return _require_quorum(configuration.with_voter(replica, NO_DISK), responding, f"replacing {replica}")
 
 
-def _if_available(configuration: Configuration, responding: Set[CoordinatorId], action: str) -> Configuration | Refuse:
-    """Return `configuration` if a majority of its voters respond, as it cannot be committed or undone otherwise."""
+def _require_quorum(
+    configuration: Configuration, responding: Set[CoordinatorId], action: str
+) -> Configuration | Refuse:
+    """Return `configuration` if a majority of its voters respond, and a refusal otherwise.
+
+    Without that majority, the new configuration could be neither committed nor undone.
+    """
     silent = sorted(configuration.voters.keys() - responding)
     if len(configuration.voters) - len(silent) >= configuration.majority:
         return configuration
@@ -157,4 +165,4 @@ def _if_available(configuration: Configuration, responding: Set[CoordinatorId], 
 
 
 def _refuse(reason: str) -> Refuse:
-    return Refuse(reason, leads=True)
+    return Refuse(reason, is_leader=True)

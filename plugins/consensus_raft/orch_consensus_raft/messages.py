@@ -25,15 +25,15 @@ VERSION = 3
 DiskId = NewType("DiskId", str)
 """The random id of a replica's persistent state, which is drawn when its log is created and lost with the log."""
 
-UNNAMED = DiskId("unnamed")  # the id of every disk whose log was written by a release without disk ids
-NO_DISK = DiskId("")  # marks a voter whose lost disk was given up, until a new disk replaces it
+LEGACY_DISK = DiskId("unnamed")  # the id of every disk whose log was written by a release without disk ids
+NO_DISK = DiskId("")  # marks a voter whose lost disk was removed and has not been replaced yet
 
 Disks = Mapping[CoordinatorId, DiskId]
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The members of a group (section 6 of the paper; thesis 4.1).
+    """The voters and learners of a Raft group (section 6 of the Raft paper; section 4.1 of Ongaro's thesis).
 
     Only votes and acknowledgements from the disks in `voters` count. `addresses` is empty until the first learner is
     added, because founders are given each other's addresses when they start.
@@ -42,7 +42,7 @@ class Configuration:
     voters: Disks = field(default_factory=dict)
     learners: frozenset[CoordinatorId] = frozenset()
     addresses: Mapping[CoordinatorId, str] = field(default_factory=dict)
-    group: int = 0  # the group's id, fixed at its founding; 0 if a release without group ids founded it
+    group: int = 0  # the group's id, fixed at bootstrap; 0 for a group from a release without group ids
 
     @property
     def members(self) -> frozenset[CoordinatorId]:
@@ -50,7 +50,7 @@ class Configuration:
 
     @property
     def majority(self) -> int:
-        """The quorum size, which stays the same between the removal of an old disk and the addition of a new one."""
+        """The number of voters that form a quorum. A voter whose disk is being replaced is still part of the total."""
         return len(self.voters) // 2 + 1
 
     def with_voter(self, replica: CoordinatorId, disk: DiskId) -> "Configuration":
@@ -79,17 +79,17 @@ class Snapshot:
     """The committed state up to `index`: the newest document, with its own index and term, and the configuration."""
 
     index: int
-    term: Term  # of the entry at `index`
+    term: Term  # the term of the entry at `index`
     document: Committed | None
     configuration: Configuration = field(default_factory=Configuration)
 
 
-NOTHING = Snapshot(0, Term(0), None)
+EMPTY_SNAPSHOT = Snapshot(0, Term(0), None)
 
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The state that a replica persists besides its log. `commit` is a hint that may lag but is never ahead."""
+    """The term, vote and commit index that a replica persists. The stored commit index may be out of date."""
 
     term: Term = Term(0)
     vote: CoordinatorId | None = None
@@ -97,18 +97,21 @@ class HardState:
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class PersistentState:
     """A replica's complete persistent state: hard state, snapshot, later entries and disk id."""
 
     state: HardState = HardState()
-    snapshot: Snapshot = NOTHING
+    snapshot: Snapshot = EMPTY_SNAPSHOT
     entries: tuple[Entry, ...] = ()
-    disk: DiskId = UNNAMED
+    disk: DiskId = LEGACY_DISK
 
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """A RequestVote (5.2) or, with `pre`, a PreVote (thesis 9.6), which asks about `term` without entering it."""
+    """Raft's RequestVote message (section 5.2), or a PreVote message (thesis 9.6) if `pre` is true.
+
+    A PreVote asks whether the sender would win `term`, and changes no replica's term.
+    """
 
     term: Term
     last_index: int
@@ -127,7 +130,7 @@ class VoteReply:
     term: Term
     granted: bool
     pre: bool
-    group: int = 0  # of the request
+    group: int = 0  # the group id of the request
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,15 +162,15 @@ class AppendReply:
     term: Term
     accepted: bool
     index: int
-    group: int = 0  # of the request
+    group: int = 0  # the group id of the request
 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """A bootstrap message with the voters that the sender has persisted.
+    """A message with which replicas exchange the disk ids that they have persisted, to bootstrap a group.
 
-    Replicas without a vote send it, and voters answer with their own. `bootstrap` explains the meaning of `voters` that
-    lack the sender.
+    A replica that is not a voter sends this message, and a voter replies with its own. `bootstrap` explains why
+    `voters` may lack the sender.
     """
 
     voters: Disks
@@ -250,28 +253,33 @@ def decode(data: bytes) -> Message:
     return message
 
 
-def encode_saved(saved: Saved, first: int, *, whole: bool) -> bytes:
-    """Encode one write-ahead log update: the hard state, the snapshot if `whole`, and entries that begin at `first`."""
+def encode_update(saved: PersistentState, first: int, *, has_snapshot: bool) -> bytes:
+    """Encode a write-ahead log update: the hard state, an optional snapshot, and entries from index `first`."""
     state, vote = saved.state, (saved.state.vote or "").encode()
-    parts = [_STATE.pack(state.term, state.commit, len(vote)), vote, b"\1" if whole else b"\0"]
-    if whole:
+    parts = [_STATE.pack(state.term, state.commit, len(vote)), vote, b"\1" if has_snapshot else b"\0"]
+    if has_snapshot:
         parts.append(_encode_snapshot(saved.snapshot))
     parts += [_LONG.pack(first), _LONG.pack(len(saved.entries)), *_encode_entries(saved.entries)]
     return b"".join(parts)
 
 
-def decode_saved(reader: "Reader") -> tuple[Saved, int, bool]:
-    """Decode one update from :func:`encode_saved`, and return its `saved`, `first` and `whole`. Raises
-    MalformedMessage.
+def decode_update(reader: "Reader") -> tuple[PersistentState, int, bool]:
+    """Decode one update of the write-ahead log, or raise MalformedMessage.
+
+    Returns the state, the index of its first entry, and whether the update includes a snapshot.
     """
     term, commit, vote_size = reader.unpack(_STATE)
     vote = reader.take(vote_size).decode()
-    whole = reader.take(1) == b"\1"
-    snapshot = _decode_snapshot(reader) if whole else NOTHING
+    has_snapshot = reader.take(1) == b"\1"
+    snapshot = _decode_snapshot(reader) if has_snapshot else EMPTY_SNAPSHOT
     (first,) = reader.unpack(_LONG)
     (count,) = reader.unpack(_LONG)
     entries = _decode_entries(reader, count)
-    return Saved(HardState(Term(term), CoordinatorId(vote) if vote else None, commit), snapshot, entries), first, whole
+    return (
+        PersistentState(HardState(Term(term), CoordinatorId(vote) if vote else None, commit), snapshot, entries),
+        first,
+        has_snapshot,
+    )
 
 
 class Reader:
@@ -279,17 +287,17 @@ class Reader:
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._offset = 0
 
     @property
     def empty(self) -> bool:
-        return self._at == len(self._data)
+        return self._offset == len(self._data)
 
     def take(self, size: int) -> bytes:
-        if size > len(self._data) - self._at:
-            raise MalformedMessage(f"{size} bytes are announced where {len(self._data) - self._at} are left")
-        self._at += size
-        return self._data[self._at - size : self._at]
+        if size > len(self._data) - self._offset:
+            raise MalformedMessage(f"{size} bytes are announced where {len(self._data) - self._offset} are left")
+        self._offset += size
+        return self._data[self._offset - size : self._offset]
 
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
         return layout.unpack(self.take(layout.size))
@@ -297,7 +305,7 @@ class Reader:
     def finish(self) -> None:
         """Raise MalformedMessage if any bytes are unread."""
         if not self.empty:
-            raise MalformedMessage(f"{len(self._data) - self._at} bytes too many")
+            raise MalformedMessage(f"{len(self._data) - self._offset} bytes too many")
 
 
 def _encode_append(message: Append) -> bytes:
@@ -384,20 +392,20 @@ def _decode_json(reader: Reader) -> object:
         raise MalformedMessage(f"a field is not JSON: {error}") from error
 
 
-def _disks(found: object) -> Disks:
-    return {replica: DiskId(disk) for replica, disk in _by_replica(found).items()}
+def _disks(decoded: object) -> Disks:
+    return {replica: DiskId(disk) for replica, disk in _by_replica(decoded).items()}
 
 
-def _by_replica(found: object) -> dict[CoordinatorId, str]:
-    if not isinstance(found, dict):
-        raise MalformedMessage(f"a mapping by replica was expected, not {type(found).__name__}")
-    return {CoordinatorId(replica): _text(value) for replica, value in found.items()}
+def _by_replica(decoded: object) -> dict[CoordinatorId, str]:
+    if not isinstance(decoded, dict):
+        raise MalformedMessage(f"a mapping by replica was expected, not {type(decoded).__name__}")
+    return {CoordinatorId(replica): _text(value) for replica, value in decoded.items()}
 
 
-def _text(found: object) -> str:
-    if not isinstance(found, str):
-        raise MalformedMessage(f"a string was expected, not {type(found).__name__}")
-    return found
+def _text(decoded: object) -> str:
+    if not isinstance(decoded, str):
+        raise MalformedMessage(f"a string was expected, not {type(decoded).__name__}")
+    return decoded
 
 
 def _encode_snapshot(snapshot: Snapshot) -> bytes:
@@ -418,7 +426,7 @@ def _decode_snapshot(reader: Reader) -> Snapshot:
     configuration = _decode_configuration(reader) if flags & _CONFIGURATION_FOLLOWS else Configuration()
     if not flags & _DOCUMENT_FOLLOWS:
         return Snapshot(index, Term(term), None, configuration)
-    written_at, written_in, size = reader.unpack(_DOCUMENT)
-    if written_at > index or written_in > term:
+    document_index, document_term, size = reader.unpack(_DOCUMENT)
+    if document_index > index or document_term > term:
         raise MalformedMessage("a snapshot is older than its document")
-    return Snapshot(index, Term(term), Committed(reader.take(size), Term(written_in), written_at), configuration)
+    return Snapshot(index, Term(term), Committed(reader.take(size), Term(document_term), document_index), configuration)

@@ -36,8 +36,8 @@ writing them (thesis 10.2.1), and counts itself towards the majority only on ``P
   the other replicas' leases. The first pre-vote often reaches a replica that has not seen the reset yet and refuses
   because of its lease; that replica answers again when it sees the reset.
 * *Stall protection*: the node's logical clock advances by at most 100 ms per event, however late the event is, so a
-  replica that was stalled does not blame its peers. :meth:`Node.in_touch` uses real time instead, because a replica
-  that was stopped must not claim a quorum from old messages.
+  replica that was stalled does not time out its peers. :meth:`Node.has_quorum` uses real time instead, because a
+  replica that was stopped must not claim a quorum from old messages.
 * *Compaction*: see `log`. A follower that lacks compacted entries gets the snapshot, which is as large as one entry.
 
 **Lost disks.** A replica that starts with an emptied folder has lost its vote and its log without knowing it. Each disk
@@ -67,7 +67,7 @@ from enum import Enum
 from functools import partial
 from typing import assert_never
 
-from orch_consensus_raft.bootstrap import Founding, first_configuration
+from orch_consensus_raft.bootstrap import Bootstrap, first_configuration
 from orch_consensus_raft.events import (
     Accept,
     AddLearner,
@@ -95,10 +95,10 @@ from orch_consensus_raft.events import (
     Transfer,
 )
 from orch_consensus_raft.log import Log
-from orch_consensus_raft.membership import Contacts, Succession, decide, survey
+from orch_consensus_raft.membership import PeerHealth, PendingTransfer, assess_peers, next_configuration
 from orch_consensus_raft.messages import (
+    LEGACY_DISK,
     NO_DISK,
-    UNNAMED,
     Append,
     AppendReply,
     Configuration,
@@ -108,7 +108,7 @@ from orch_consensus_raft.messages import (
     HardState,
     Introduction,
     Message,
-    Saved,
+    PersistentState,
     VoteReply,
     VoteRequest,
 )
@@ -119,8 +119,8 @@ ADVANCE_LIMIT_S = 0.1  # how far one event can advance the logical clock
 RESIGNED_TIMEOUTS = 4  # election timeouts for which a resigned leader does not campaign
 TRANSFER_S = 1.0  # a leader abandons a transfer that has not happened within this time
 RESOLUTION_S = 1e-6  # a timer this close to its deadline is due, to allow for float rounding
-TAIL_ENTRIES_LIMIT = 64  # uncommitted entries, after which a leader refuses proposals ...
-TAIL_BYTES_LIMIT = 32 * 1024 * 1024  # ... and their documents' bytes
+TAIL_ENTRIES_LIMIT = 64  # a leader refuses proposals while it has this many uncommitted entries
+TAIL_BYTES_LIMIT = 32 * 1024 * 1024  # the limit for the total size of the uncommitted documents
 
 
 class Role(Enum):
@@ -137,21 +137,22 @@ class Timing:
     heartbeat_s: float = 0.1
     election_s: float = 0.3
     stagger_s: float = 0.015
-    answer_s: float = 0.05  # a healthy peer answers within this time
+    round_trip_s: float = 0.05  # a healthy peer answers within this time
 
 
 class Node:
     """The Raft state machine of one replica.
 
     Call :meth:`handle` for every event and at `deadline`, and carry out the effects that it returns. `peers` are the
-    group's founders, and matter only until the replica has a configuration. A replica that `joins` founds nothing.
+    group's initial members, and matter only until the replica has a configuration. If `joins` is true, the replica
+    skips the bootstrap and waits for a leader to add it.
     """
 
     def __init__(
         self,
         me: CoordinatorId,
         peers: Iterable[CoordinatorId],
-        saved: Saved,
+        saved: PersistentState,
         now: float,
         *,
         random: Callable[[], float],
@@ -170,33 +171,35 @@ class Node:
         self._now = self._clock = now
         self._votes: set[CoordinatorId] = set()
         self._joins, self._founders = joins, tuple(sorted(peer for peer in peers if peer != me))
-        self._progress: dict[CoordinatorId, Progress] = {}  # of all other members
-        self._succession: Succession | None = None
-        self._leader_heard = self._leader_touched = NEVER
-        self._leader_in_touch = False
-        self._early: tuple[CoordinatorId, VoteRequest] | None = None  # a pre-vote that was refused because of the lease
-        self._leads = False  # this leader's first entry is committed
-        self._own_first = 0
-        self._heartbeat_at = self._contest_until = now
+        self._progress: dict[CoordinatorId, Progress] = {}  # the replication progress of every other member
+        self._pending_transfer: PendingTransfer | None = None
+        self._leader_contact = self._leader_contact_real = NEVER
+        self._leader_has_quorum = False
+        # the last pre-vote that was refused because of the leader's lease
+        self._deferred_pre_vote: tuple[CoordinatorId, VoteRequest] | None = None
+        self._accepts_proposals = False  # true once this leader's first entry is committed
+        self._term_start_index = 0
+        self._heartbeat_at = self._tie_break_until = now
         self._durable: tuple[int, Term] = (self.log.last_index, self.log.last_term)
         self._durable_term = self.term
-        self._written = self._sequence = self._ballot = 0
-        self._marks: deque[tuple[int, int, Term, Term]] = deque()  # what each unfinished Persist makes durable
+        self._persisted_sequence = self._sequence = self._vote_sequence = 0
+        # (sequence, last index, last term, current term) of each unfinished Persist
+        self._pending_persists: deque[tuple[int, int, Term, Term]] = deque()
         self._state_changed = False
         self._changed_from: int | None = None
         self._sends: list[Send] = []
         self._replies: list[Send] = []
         self._effects: list[Effect] = []
         self._election_at = now
-        if self.disk == UNNAMED and not self.log.configuration.voters and not joins:
-            self.log.found(Configuration(dict.fromkeys((me, *self._founders), UNNAMED)))
+        if self.disk == LEGACY_DISK and not self.log.configuration.voters and not joins:
+            self.log.bootstrap(Configuration(dict.fromkeys((me, *self._founders), LEGACY_DISK)))
         self._track_members()
         if self.others:
-            self._wait_for_leader()
-        self._founding = Founding(me, self.disk, self._founders)
-        self._found()
+            self._reset_election_timer()
+        self._bootstrap = Bootstrap(me, self.disk, self._founders)
+        self._advance_bootstrap()
 
-    # ---- what a shell uses -------------------------------------------------------------------------------------------
+    # ---- the interface for the driver --------------------------------------------------------------------------------
 
     @property
     def deadline(self) -> float:
@@ -214,11 +217,11 @@ class Node:
             case Proposal():
                 self._propose(event)
             case Persisted():
-                self._persisted(event.sequence)
+                self._on_persisted(event.sequence)
             case PeerReset():
-                self._lose(event.peer)
+                self._on_peer_reset(event.peer)
             case PeerConnected():
-                self._meet(event.peer)
+                self._on_peer_connected(event.peer)
             case Resign():
                 self._resign(event.term)
             case AddLearner() | Promote() | Remove() | Replace():
@@ -229,45 +232,48 @@ class Node:
                 pass
             case _:
                 assert_never(event)
-        self._hand_over()
+        self._maybe_finish_transfer()
         self._run_timers()
-        return self._collect()
+        return self._drain_effects()
 
-    def in_touch(self, now: float) -> bool:
+    def has_quorum(self, now: float) -> bool:
         """Return whether a majority was reachable within the last election timeout, in real time.
 
         A leader counts its peers and itself. A follower relies on its leader's latest report.
         """
         if self.role is Role.LEADER:
-            touched = sum(now - progress.touched <= self._timing.election_s for progress in self._counted())
-            return 1 + touched >= self._majority()
+            active = sum(
+                now - progress.last_contact_real <= self._timing.election_s for progress in self._voter_progress()
+            )
+            return 1 + active >= self._majority()
         if self.leader is not None:
-            return self._leader_in_touch and now - self._leader_touched <= self._timing.election_s
+            return self._leader_has_quorum and now - self._leader_contact_real <= self._timing.election_s
         return self.is_voter and not self.others
 
-    def unheard(self, patience_s: float) -> tuple[CoordinatorId, ...]:
-        """Return the peers that have not answered this leader for `patience_s`, or nothing if this replica is not the
-        leader.
+    def unresponsive_peers(self, timeout_s: float) -> tuple[CoordinatorId, ...]:
+        """Return the peers that have not responded to this leader for `timeout_s`. Only a leader reports any.
 
         The logical clock is used, so a stall of this replica does not count against its peers.
         """
         if self.role is not Role.LEADER:
             return ()
-        return tuple(peer for peer, progress in self._progress.items() if self._clock - progress.heard > patience_s)
+        return tuple(
+            peer for peer, progress in self._progress.items() if self._clock - progress.last_contact > timeout_s
+        )
 
     @property
     def peers(self) -> tuple[CoordinatorId, ...]:
-        """The other members, or during the bootstrap the other founders. The shell keeps connections to these."""
+        """The replicas to stay connected to: the other members or, during the bootstrap, the other initial members."""
         return tuple(self._progress)
 
     @property
     def configuration(self) -> Configuration:
-        """The newest configuration, which is empty until the replica has founded or joined a group."""
+        """The newest configuration, which is empty until the replica has bootstrapped or joined a group."""
         return self.log.configuration if self.log.last_index or self.is_voter else Configuration()
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica's disk is a voter in its own configuration, so that it may campaign."""
+        """Whether this replica's configuration lists it as a voter with its current disk id, so it may campaign."""
         return self.log.configuration.voters.get(self.id) == self.disk
 
     @property
@@ -277,59 +283,61 @@ class Node:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this replica is waiting to get a vote: for its peers at bootstrap, and later for a leader."""
-        waits = self._joins or self.log.last_index or self._founding.missing or self._founding.is_refused
+        """Whether this replica is waiting to become a voter, either through the bootstrap or through a leader."""
+        waits = self._joins or self.log.last_index or self._bootstrap.missing or self._bootstrap.is_refused
         return not self.is_voter and bool(waits)
 
     @property
     def refused(self) -> tuple[CoordinatorId, ...]:
-        """The voters, possibly including this one, that run with a different disk than the configuration lists."""
-        named = self.log.configuration.voters
+        """The voters, possibly including this replica, whose disk id differs from the id in the configuration."""
+        voters = self.log.configuration.voters
         if not self.is_voter:
-            known = named.get(self.id, NO_DISK) != NO_DISK if self.log.last_index else self._founding.is_refused
-            return (self.id,) if known else ()
-        spoken = {peer: progress.disk for peer, progress in self._progress.items() if progress.disk is not None}
-        return tuple(peer for peer, disk in spoken.items() if named.get(peer, NO_DISK) not in (NO_DISK, disk))
+            is_refused = voters.get(self.id, NO_DISK) != NO_DISK if self.log.last_index else self._bootstrap.is_refused
+            return (self.id,) if is_refused else ()
+        peer_disks = {peer: progress.disk for peer, progress in self._progress.items() if progress.disk is not None}
+        return tuple(peer for peer, disk in peer_disks.items() if voters.get(peer, NO_DISK) not in (NO_DISK, disk))
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """The peers that this replica still needs an introduction from to complete the bootstrap."""
-        return () if self.is_voter or self.log.last_index or self.refused else self._founding.missing
+        """The peers whose disk ids this replica still needs in order to complete the bootstrap."""
+        return () if self.is_voter or self.log.last_index or self.refused else self._bootstrap.missing
 
-    def memory(self) -> Saved:
+    def persistent_state(self) -> PersistentState:
         """Return the complete persistent state, from which the write-ahead log can be rewritten."""
-        return Saved(self._hard_state(), self.log.base, self.log.tail, self.disk)
+        return PersistentState(self._hard_state(), self.log.base, self.log.tail, self.disk)
 
-    # ---- the rules that safety rests on: each has a mutant -----------------------------------------------------------
+    # ---- safety rules, each of which a mutation test breaks on purpose -----------------------------------------------
 
-    def _is_named(self, peer: CoordinatorId) -> bool:
-        """Return whether `peer` is a voter and last sent from its listed disk, so that its replies count."""
+    def _has_voting_disk(self, peer: CoordinatorId) -> bool:
+        """Return whether the replies of `peer` count: it must be a voter and have the configured disk id."""
         return self._progress[peer].disk == self.log.configuration.voters.get(peer, NO_DISK)
 
     def _majority(self) -> int:
         return self.log.configuration.majority
 
     def _is_foreign(self, sender: CoordinatorId, message: Message) -> bool:
-        """Return whether `message` belongs to another group than the one that this replica has founded or joined."""
+        """Return whether `message` comes from a different Raft group than this replica's."""
         own = self.configuration
         if isinstance(message, Introduction) or not own.voters or message.group == own.group:
             return False
-        # After an upgrade during the founding, only some founders have a group id. The first commit decides.
+        # If orch was upgraded during the bootstrap, only some initial members have a group id. The first commit then
+        # determines the id.
         is_undecided = sender in self._founders and not self.log.base.index and 0 in (own.group, message.group)
         return not is_undecided
 
     def _gets_entries(self, peer: CoordinatorId) -> bool:
-        """Return whether `peer` is sent uncommitted entries, which only a replica that will campaign may hold."""
+        """Return whether the leader sends uncommitted entries to `peer`. Only voters may hold such entries."""
         return self.log.configuration.voters.get(peer, NO_DISK) != NO_DISK
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
-        """Return whether the candidate's log is at least as up to date as this one: by last term, then by length
-        (5.4.1).
-        """
+        """Return whether the candidate's log is at least as up to date as this replica's log (section 5.4.1)."""
         return (request.last_term, request.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _may_commit(self, index: int) -> bool:
-        """Return whether the entry at `index` is from the current term; only those commit by counting (5.4.2)."""
+        """Return whether the entry at `index` may be committed by counting replicas.
+
+        Raft allows that only for entries of the leader's current term (section 5.4.2).
+        """
         return self.log.term_at(index) == self.term
 
     def _may_change(self) -> bool:
@@ -338,22 +346,22 @@ class Node:
         Ongaro's 2015 correction also requires a committed entry from the leader's own term. That holds here because a
         leader's first entry carries the configuration and so counts as a change.
         """
-        return not self.log.has_open_change
+        return not self.log.has_pending_change
 
-    def _has_the_log(self, progress: Progress) -> bool:
-        """Return whether a peer holds everything committed, including the removal of its old disk."""
+    def _is_caught_up(self, progress: Progress) -> bool:
+        """Return whether a peer has replicated every committed entry, including the removal of its old disk."""
         return progress.match >= self.log.base.index
 
-    def _has_free_vote(self, candidate: CoordinatorId) -> bool:
+    def _can_vote_for(self, candidate: CoordinatorId) -> bool:
         """Return whether this replica has voted for nobody but `candidate` in this term (5.2)."""
         return self.vote is None or self.vote == candidate
 
-    def _enter(self, term: Term, reason: str) -> None:
+    def _enter_term(self, term: Term, reason: str) -> None:
         """Enter a higher term as a follower that has not voted in it (5.1)."""
         self._step_down(reason)
         self.term, self.vote, self.leader = term, None, None
         self._state_changed = True
-        self._wait_for_leader()
+        self._reset_election_timer()
 
     # ---- messages ----------------------------------------------------------------------------------------------------
 
@@ -362,7 +370,7 @@ class Node:
             self._effects.append(Drop(sender, "it belongs to another group of replicas"))
             return
         if sender in self._progress:
-            if not self._recognise(sender, disk):
+            if not self._update_peer_disk(sender, disk):
                 return
         elif isinstance(message, VoteReply | AppendReply):
             return  # the sender has been removed since it was asked
@@ -372,8 +380,8 @@ class Node:
         if isinstance(message, Introduction):
             self._on_introduction(sender, disk, message)
             return
-        if message.term > self.term and self._reveals_term(message):
-            self._enter(message.term, f"{sender} is in term {message.term}")
+        if message.term > self.term and self._must_adopt_term(message):
+            self._enter_term(message.term, f"{sender} is in term {message.term}")
         match message:
             case VoteRequest():
                 self._on_vote_request(sender, message)
@@ -388,25 +396,25 @@ class Node:
             case _:
                 assert_never(message)
 
-    def _recognise(self, peer: CoordinatorId, disk: DiskId) -> bool:
-        """Record that `peer` now sends from `disk`, and return whether to process its message.
+    def _update_peer_disk(self, peer: CoordinatorId, disk: DiskId) -> bool:
+        """Record the disk id with which `peer` has sent a message, and return whether to process the message.
 
-        A replaced replica may still be running, so another disk is ignored while the configured one answers. When the
-        disk changes, the peer's replication progress is reset.
+        A replaced replica may still be running, so messages with another disk id are ignored while the configured disk
+        responds. When the disk id changes, the peer's replication progress is reset.
         """
         progress = self._progress[peer]
         if progress.disk not in (None, disk):
-            if self._is_named(peer) and self._now - progress.touched <= self._timing.election_s:
+            if self._has_voting_disk(peer) and self._now - progress.last_contact_real <= self._timing.election_s:
                 return False
-            progress = self._progress[peer] = Progress(heard=progress.heard)
+            progress = self._progress[peer] = Progress(last_contact=progress.last_contact)
         progress.disk = disk
         return True
 
-    def _reveals_term(self, message: Message) -> bool:
-        """Return whether a higher term in `message` must be adopted.
+    def _must_adopt_term(self, message: Message) -> bool:
+        """Return whether this replica must adopt the higher term in `message`.
 
-        It must not be for a pre-vote request or grant, whose term nobody has entered, or for a vote request during a
-        lease.
+        The term of a requested or granted pre-vote is not adopted, because no replica has entered it yet. The term of a
+        vote request is not adopted while the current leader's lease lasts.
         """
         match message:
             case VoteRequest():
@@ -420,51 +428,55 @@ class Node:
         """Return whether a leader is known to be active, so that votes must be refused (thesis 4.2.3)."""
         if self.role is Role.LEADER:
             return True
-        return self.leader is not None and self._clock - self._leader_heard < self._timing.election_s
+        return self.leader is not None and self._clock - self._leader_contact < self._timing.election_s
 
     def _on_vote_request(self, sender: CoordinatorId, request: VoteRequest) -> None:
         granted = not self._has_lease() and self._is_up_to_date(request)
         if request.pre:
-            granted = granted and request.term > self.term and not self._comes_first(sender, request)
+            granted = granted and request.term > self.term and not self._wins_tie(sender, request)
             if granted:
-                self._make_way()
+                self._postpone_campaign()
             if self._is_up_to_date(request):  # a removed replica's request must not displace one that can succeed
-                self._early = (sender, request) if self._has_lease() else None
+                self._deferred_pre_vote = (sender, request) if self._has_lease() else None
         else:
-            granted = granted and request.term == self.term and self._has_free_vote(sender)
+            granted = granted and request.term == self.term and self._can_vote_for(sender)
             if granted:
                 self._state_changed = self._state_changed or self.vote is None
                 self.vote = sender
-                self._wait_for_leader()
+                self._reset_election_timer()
         self._reply(sender, VoteReply(request.term if granted else self.term, granted, request.pre, request.group))
 
-    def _comes_first(self, other: CoordinatorId, request: VoteRequest) -> bool:
-        """Return whether this replica wins a tie with `other`: both are starting pre-votes with equal logs, and its id
-        is lower.
+    def _wins_tie(self, other: CoordinatorId, request: VoteRequest) -> bool:
+        """Return whether this replica takes priority over `other` when both start a pre-vote at the same time.
+
+        If their logs are equal, the replica with the lower id takes priority.
         """
         equal = (request.last_term, request.last_index) == (self.log.last_term, self.log.last_index)
-        contest = self.role is Role.PRECANDIDATE and self._clock < self._contest_until
-        return contest and equal and self.id < other
+        in_tie_break = self.role is Role.PRECANDIDATE and self._clock < self._tie_break_until
+        return in_tie_break and equal and self.id < other
 
-    def _make_way(self) -> None:
-        """Postpone this replica's own campaign after granting a pre-vote, because simultaneous campaigns split the
-        vote.
-        """
+    def _postpone_campaign(self) -> None:
+        """Postpone this replica's campaign after it has granted a pre-vote, to avoid a split vote."""
         if self.role is Role.PRECANDIDATE:
             self.role = Role.FOLLOWER
-        self._election_at = max(self._election_at, self._clock + self._contest_s())
+        self._election_at = max(self._election_at, self._clock + self._tie_break_s())
 
-    def _contest_s(self) -> float:
+    def _tie_break_s(self) -> float:
         return self._timing.stagger_s * (len(self.others) + 1)
 
     def _on_vote_reply(self, sender: CoordinatorId, reply: VoteReply) -> None:
-        asked = self._asked_term()
-        if asked is None or reply.pre != (self.role is Role.PRECANDIDATE) or not reply.granted or reply.term != asked:
+        campaign_term = self._campaign_term()
+        if (
+            campaign_term is None
+            or reply.pre != (self.role is Role.PRECANDIDATE)
+            or not reply.granted
+            or reply.term != campaign_term
+        ):
             return  # a refusal, or a reply to an earlier campaign
-        if not self._is_named(sender):
+        if not self._has_voting_disk(sender):
             return
         self._votes.add(sender)
-        self._progress[sender].touched = self._now
+        self._progress[sender].last_contact_real = self._now
         self._count_votes()
 
     def _on_append(self, leader: CoordinatorId, append: Append) -> None:
@@ -475,11 +487,11 @@ class Node:
         if self.role is Role.LEADER:
             self._effects.append(Drop(leader, f"it claims to lead term {self.term}, which this replica leads"))
             return
-        self._follow(leader, append.quorum)
+        self._become_follower(leader, append.quorum)
         base = self.log.base
         if append.snapshot is not None and append.snapshot.index > base.index:
             self.log.install(append.snapshot)
-            self._changed(append.snapshot.index)
+            self._mark_log_changed(append.snapshot.index)
             self._effects.append(Apply(self.log.base))
         if append.prev_index > self.log.last_index:
             self._reply(leader, answer(False, self.log.last_index))
@@ -487,49 +499,49 @@ class Node:
         if self.log.term_at(append.prev_index) not in (None, append.prev_term):
             self._reply(leader, answer(False, self.log.base.index))
             return
-        self._changed(self.log.merge(append.prev_index, append.entries))
-        known = append.prev_index + len(append.entries)
-        self._apply(min(append.commit, known))
-        self._reply(leader, answer(True, known))
-        if not append.entries and self._sequence > self._written and self._durable_term == self.term:
-            self._sends.append(Send(leader, answer(True, min(self._held(), known))))
+        self._mark_log_changed(self.log.merge(append.prev_index, append.entries))
+        last_new_index = append.prev_index + len(append.entries)
+        self._apply(min(append.commit, last_new_index))
+        self._reply(leader, answer(True, last_new_index))
+        if not append.entries and self._sequence > self._persisted_sequence and self._durable_term == self.term:
+            self._sends.append(Send(leader, answer(True, min(self._durable_index(), last_new_index))))
 
     def _on_append_reply(self, sender: CoordinatorId, reply: AppendReply) -> None:
         if self.role is not Role.LEADER or reply.term < self.term:
-            return  # a reply to an earlier term as leader
+            return  # a reply from an earlier term in which this replica was the leader
         progress = self._progress[sender]
-        progress.heard, progress.touched = self._clock, self._now
+        progress.last_contact, progress.last_contact_real = self._clock, self._now
         if reply.accepted:
             progress.acknowledge(min(reply.index, self.log.last_index), self.log.base.index, self._clock)
-            if self._succession is not None and sender == self._succession.successor:
-                self._succession.confirmed = progress.match >= self._succession.index
+            if self._pending_transfer is not None and sender == self._pending_transfer.successor:
+                self._pending_transfer.confirmed = progress.match >= self._pending_transfer.index
             self._advance_commit()
-            self._admit(sender)
+            self._add_replacement_disk(sender)
         elif reply.index >= progress.match:  # otherwise the rejection predates the known match
-            self._correct(sender, min(reply.index, self.log.last_index) + 1)
+            self._resend_from(sender, min(reply.index, self.log.last_index) + 1)
 
     # ---- the configuration -------------------------------------------------------------------------------------------
 
     def _on_introduction(self, sender: CoordinatorId, disk: DiskId, introduction: Introduction) -> None:
         if not self.is_voter:
-            self._founding.hear(sender, disk, introduction.voters)
-            self._found()
-        elif introduction.voters.get(sender) != disk:  # otherwise it is itself a reply
+            self._bootstrap.record_introduction(sender, disk, introduction.voters)
+            self._advance_bootstrap()
+        elif introduction.voters.get(sender) != disk:  # otherwise the introduction is a voter's reply
             self._reply(sender, Introduction(self.log.configuration.voters))
 
     def _introduce(self, peers: Iterable[CoordinatorId]) -> None:
         for peer in () if self.is_removed else peers:
             self._reply(peer, Introduction(self.log.configuration.voters))
 
-    def _found(self) -> None:
-        """Advance the bootstrap as far as the received introductions allow."""
+    def _advance_bootstrap(self) -> None:
+        """Run every phase of the bootstrap for which the peers' disk ids have arrived."""
         if self._joins or self.log.last_index:
             return
-        while (written := self._founding.next(self.log.configuration.voters)) is not None:
-            self.log.found(first_configuration(written))
-            self._changed(0)
+        while (voters := self._bootstrap.next_voters(self.log.configuration.voters)) is not None:
+            self.log.bootstrap(first_configuration(voters))
+            self._mark_log_changed(0)
             self._introduce(self.others)
-            if self.is_voter:  # and there is no leader yet
+            if self.is_voter:  # a new group has no leader, so campaign soon
                 self._election_at = self._clock + self._rank() * self._timing.stagger_s
 
     def _track_members(self) -> None:
@@ -538,28 +550,30 @@ class Node:
         voters = configuration.voters or self._founders
         self.others = tuple(sorted(peer for peer in voters if peer != self.id))
         peers = (*self.others, *sorted(configuration.learners - {self.id}))
-        self._progress = {peer: self._progress.get(peer) or Progress(heard=self._clock) for peer in peers}
+        self._progress = {peer: self._progress.get(peer) or Progress(last_contact=self._clock) for peer in peers}
 
     def _change(self, change: Change) -> None:
         if self.role is not Role.LEADER or change.term != self.term:
             self._effects.append(Refuse(f"this replica does not lead term {change.term}"))
         elif not self._may_change():
             self._effects.append(Postpone(self.log.last_index))
-        elif isinstance(outcome := decide(self.log.configuration, change, self._contacts()), Refuse):
+        elif isinstance(outcome := next_configuration(self.log.configuration, change, self._peer_health()), Refuse):
             self._effects.append(outcome)
         elif outcome == self.log.configuration:
             self._effects.append(Accept(self.log.base.index))
         else:
             self._effects.append(Accept(self._append(None, outcome)))
 
-    def _contacts(self) -> Contacts:
+    def _peer_health(self) -> PeerHealth:
         timeout_s = self._timing.election_s
-        return survey(self.id, self.log.configuration, self._progress, self._now, self._clock, timeout_s=timeout_s)
+        return assess_peers(
+            self.id, self.log.configuration, self._progress, self._now, self._clock, timeout_s=timeout_s
+        )
 
-    def _admit(self, peer: CoordinatorId) -> None:
+    def _add_replacement_disk(self, peer: CoordinatorId) -> None:
         """Add the new disk of `peer` to the configuration, if its old disk is removed and the new one has caught up."""
         progress, configuration = self._progress[peer], self.log.configuration
-        if configuration.voters.get(peer) == NO_DISK and self._may_change() and self._has_the_log(progress):
+        if configuration.voters.get(peer) == NO_DISK and self._may_change() and self._is_caught_up(progress):
             assert progress.disk is not None, "it has answered"
             self._append(None, configuration.with_voter(peer, progress.disk))
 
@@ -569,42 +583,44 @@ class Node:
         if self.role is not Role.LEADER or transfer.term != self.term:
             self._effects.append(Refuse(f"this replica does not lead term {transfer.term}"))
         elif transfer.replica not in self.log.configuration.voters:
-            self._effects.append(Refuse(f"{transfer.replica} is not a voter: promote it first", leads=True))
+            self._effects.append(Refuse(f"{transfer.replica} is not a voter: promote it first", is_leader=True))
         else:
-            self._succession = None
+            self._pending_transfer = None
             if transfer.replica != self.id:
-                self._succession = Succession(transfer.replica, self.log.last_index, self._clock + TRANSFER_S)
+                self._pending_transfer = PendingTransfer(
+                    transfer.replica, self.log.last_index, self._clock + TRANSFER_S
+                )
                 self._send_append(transfer.replica)
             self._effects.append(Accept(self.log.base.index))
 
-    def _hand_over(self) -> None:
-        """Step down in favour of the successor, if there is one, it is ready, and no commit would be interrupted."""
-        if (succession := self._succession) is None:
+    def _maybe_finish_transfer(self) -> None:
+        """Complete a pending leadership transfer once the successor has caught up and all entries are committed."""
+        if (transfer := self._pending_transfer) is None:
             return
-        if self._clock > succession.until:
-            self._succession = None
-        elif succession.confirmed and not self.log.tail and succession.successor in self._contacts().responding:
-            handover = Handover(self.term, succession.successor, self.log.configuration.group)
+        if self._clock > transfer.deadline:
+            self._pending_transfer = None
+        elif transfer.confirmed and not self.log.tail and transfer.successor in self._peer_health().responding:
+            handover = Handover(self.term, transfer.successor, self.log.configuration.group)
             self._sends += [Send(peer, handover) for peer in self.others]
-            self._step_down(f"it handed the leadership to {succession.successor}")
+            self._step_down(f"it handed the leadership to {transfer.successor}")
             self.leader = None
-            self._wait_for_leader()
+            self._reset_election_timer()
 
     def _on_handover(self, handover: Handover) -> None:
         if handover.term == self.term and self.role is Role.FOLLOWER:
             self.leader = None
             if handover.successor == self.id:
                 self._election_at = self._clock
-            elif self._early is not None:
-                self._on_vote_request(*self._early)
+            elif self._deferred_pre_vote is not None:
+                self._on_vote_request(*self._deferred_pre_vote)
 
     # ---- elections ---------------------------------------------------------------------------------------------------
 
     def _start_pre_vote(self) -> None:
         """Start a pre-vote: ask the peers whether they would vote for this replica (thesis 9.6)."""
         self.role, self.leader, self._votes = Role.PRECANDIDATE, None, {self.id}
-        self._contest_until = self._clock + self._contest_s()
-        self._wait_for_leader()
+        self._tie_break_until = self._clock + self._tie_break_s()
+        self._reset_election_timer()
         self._sends += self._vote_requests(Term(self.term + 1), pre=True)
         self._count_votes()
 
@@ -613,15 +629,15 @@ class Node:
         self.role, self.leader, self._votes = Role.CANDIDATE, None, set()
         self.term, self.vote = Term(self.term + 1), self.id
         self._state_changed = True
-        self._ballot = self._sequence + 1  # the Persist that this event ends with
-        self._wait_for_leader()
+        self._vote_sequence = self._sequence + 1  # the Persist that this event ends with
+        self._reset_election_timer()
         self._replies += self._vote_requests(self.term, pre=False)
 
     def _vote_requests(self, term: Term, *, pre: bool) -> list[Send]:
         request = VoteRequest(term, self.log.last_index, self.log.last_term, pre, self.log.configuration.group)
         return [Send(peer, request) for peer in self.others]
 
-    def _asked_term(self) -> Term | None:
+    def _campaign_term(self) -> Term | None:
         match self.role:
             case Role.PRECANDIDATE:
                 return Term(self.term + 1)
@@ -636,59 +652,65 @@ class Node:
         if self.role is Role.PRECANDIDATE:
             self._campaign()
         elif self.role is Role.CANDIDATE:
-            self._take_over()
+            self._become_leader()
 
-    def _take_over(self) -> None:
+    def _become_leader(self) -> None:
         """Become the leader and append the first entry of the new term (5.4.2; 8)."""
-        self.role, self.leader, self._leads = Role.LEADER, self.id, False
+        self.role, self.leader, self._accepts_proposals = Role.LEADER, self.id, False
         self._progress = {
-            peer: Progress(self.log.last_index + 1, heard=self._clock, touched=old.touched, disk=old.disk)
+            peer: Progress(
+                self.log.last_index + 1,
+                last_contact=self._clock,
+                last_contact_real=old.last_contact_real,
+                disk=old.disk,
+            )
             for peer, old in self._progress.items()
         }
-        self._own_first = self._first_entry()
+        self._term_start_index = self._append_first_entry()
 
-    def _first_entry(self) -> int:
+    def _append_first_entry(self) -> int:
         """Append the leader's first entry and return its index. The leader accepts proposals once it is committed."""
         return self._append(None, self.log.configuration)
 
     def _step_down(self, reason: str) -> None:
         if self.role is Role.LEADER:
             self._effects.append(StepDown(self.term, reason))
-        self.role, self._leads, self._succession = Role.FOLLOWER, False, None
+        self.role, self._accepts_proposals, self._pending_transfer = Role.FOLLOWER, False, None
 
     def _resign(self, term: Term) -> None:
-        """Step down from `term` and delay campaigning, so that the peers can elect one of themselves. A sole replica
-        stays.
+        """Step down as the leader of `term`, and delay the next campaign so that another replica is elected.
+
+        The only voter of a group remains its leader.
         """
         if self.role is Role.LEADER and term == self.term and self.others:
             self._step_down("it was asked to give way")
             self.leader = None
             self._election_at = self._clock + RESIGNED_TIMEOUTS * self._timing.election_s
 
-    def _follow(self, leader: CoordinatorId, in_touch: bool) -> None:
-        self.role, self.leader, self._early = Role.FOLLOWER, leader, None
-        self._leader_heard, self._leader_touched, self._leader_in_touch = self._clock, self._now, in_touch
-        self._wait_for_leader()
+    def _become_follower(self, leader: CoordinatorId, has_quorum: bool) -> None:
+        self.role, self.leader, self._deferred_pre_vote = Role.FOLLOWER, leader, None
+        self._leader_contact, self._leader_contact_real, self._leader_has_quorum = self._clock, self._now, has_quorum
+        self._reset_election_timer()
 
-    def _wait_for_leader(self) -> None:
+    def _reset_election_timer(self) -> None:
         self._election_at = self._clock + self._timing.election_s * (1 + self._random())
 
-    def _lose(self, peer: CoordinatorId) -> None:
+    def _on_peer_reset(self, peer: CoordinatorId) -> None:
         """Handle a broken connection with `peer`. If it was the leader, schedule an early election."""
         if (progress := self._progress.get(peer)) is not None:
-            progress.next, progress.touched = progress.match + 1, NEVER
-        self._founding.lose(peer)
+            progress.next, progress.last_contact_real = progress.match + 1, NEVER
+        self._bootstrap.forget_introduction(peer)
         if peer == self.leader:
             self.leader = None
-            left = sorted({self.id, *self.others} - {peer})
-            self._election_at = self._clock + left.index(self.id) * self._timing.stagger_s
-            if self._early is not None and self._early[0] != peer:
-                self._on_vote_request(*self._early)
+            remaining = sorted({self.id, *self.others} - {peer})
+            self._election_at = self._clock + remaining.index(self.id) * self._timing.stagger_s
+            if self._deferred_pre_vote is not None and self._deferred_pre_vote[0] != peer:
+                self._on_vote_request(*self._deferred_pre_vote)
 
     def _rank(self) -> int:
         return sorted((self.id, *self.others)).index(self.id)
 
-    def _meet(self, peer: CoordinatorId) -> None:
+    def _on_peer_connected(self, peer: CoordinatorId) -> None:
         """Handle a new connection with `peer`: introduce this replica, send entries, or bring an election forward."""
         if peer not in self._progress:
             return
@@ -699,14 +721,14 @@ class Node:
             self._progress[peer].next = self._progress[peer].match + 1
             self._send_append(peer)
         elif self.leader is None and peer in self.others and self.role in (Role.FOLLOWER, Role.PRECANDIDATE):
-            # let a leader send first
-            soon = self._clock + self._timing.answer_s + self._rank() * self._timing.stagger_s
+            # Wait for one round trip, so that an existing leader's heartbeat can arrive first.
+            soon = self._clock + self._timing.round_trip_s + self._rank() * self._timing.stagger_s
             self._election_at = min(self._election_at, soon)
 
     # ---- replication -------------------------------------------------------------------------------------------------
 
     def _propose(self, proposal: Proposal) -> None:
-        if self.role is not Role.LEADER or not self._leads or proposal.term != self.term:
+        if self.role is not Role.LEADER or not self._accepts_proposals or proposal.term != self.term:
             self._effects.append(Refuse(f"this replica does not lead term {proposal.term}"))
         elif (
             len(self.log.tail) >= TAIL_ENTRIES_LIMIT or self.log.tail_bytes + len(proposal.document) > TAIL_BYTES_LIMIT
@@ -717,7 +739,7 @@ class Node:
 
     def _append(self, document: bytes | None, configuration: Configuration | None = None) -> int:
         index = self.log.append(Entry(self.term, document, configuration))
-        self._changed(index)
+        self._mark_log_changed(index)
         self._broadcast()
         return index
 
@@ -727,10 +749,11 @@ class Node:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
-        """Send `peer` the entries that it seems to lack, and assume that they arrive until it rejects an append."""
+        """Send `peer` the entries from its next index on, and advance that index without waiting for the reply."""
         progress, base = self._progress[peer], self.log.base
         if not self._gets_entries(peer):
-            if peer in base.configuration.members:  # a snapshot from before its addition would look like its removal
+            # an older snapshot lacks the peer, which would then conclude that it was removed
+            if peer in base.configuration.members:
                 self._send_committed(peer, snapshot=progress.next <= base.index)
                 progress.next = base.index + 1
             return
@@ -738,7 +761,7 @@ class Node:
         prev_index = base.index if snapshot is not None else progress.next - 1
         prev_term = self.log.term_at(prev_index)
         assert prev_term is not None, "a leader's own log reaches from its base to every follower's next entry"
-        entries, quorum = self.log.behind(prev_index), self.in_touch(self._now)
+        entries, quorum = self.log.entries_after(prev_index), self.has_quorum(self._now)
         append = Append(
             self.term, prev_index, prev_term, entries, base.index, quorum, snapshot, self.log.configuration.group
         )
@@ -747,39 +770,39 @@ class Node:
 
     def _send_committed(self, peer: CoordinatorId, *, snapshot: bool) -> None:
         """Send `peer` a heartbeat that refers to the last committed entry, with or without the snapshot."""
-        base, quorum, group = self.log.base, self.in_touch(self._now), self.log.configuration.group
+        base, quorum, group = self.log.base, self.has_quorum(self._now), self.log.configuration.group
         append = Append(self.term, base.index, base.term, (), base.index, quorum, base if snapshot else None, group)
         self._sends.append(Send(peer, append))
 
-    def _correct(self, peer: CoordinatorId, index: int) -> None:
+    def _resend_from(self, peer: CoordinatorId, index: int) -> None:
         """Resend entries to `peer` from `index` after a rejection.
 
         All appends in flight are rejected alike, so repeats of the same rejection are ignored for a short time.
         """
         progress = self._progress[peer]
-        if index == progress.corrected and self._clock < progress.corrected_until:
+        if index == progress.resent_from and self._clock < progress.resend_paused_until:
             return
-        progress.corrected, progress.corrected_until = index, self._clock + self._timing.answer_s
+        progress.resent_from, progress.resend_paused_until = index, self._clock + self._timing.round_trip_s
         progress.next = index
         self._send_append(peer)
 
     def _advance_commit(self) -> None:
         """Commit the highest entry that a majority holds, if it is from the current term (5.3, 5.4.2)."""
-        own = self._held()
-        matches = sorted([own, *(progress.match for progress in self._counted())], reverse=True)
-        held = matches[self._majority() - 1] if len(matches) >= self._majority() else 0
-        if held <= self.log.base.index or not self._may_commit(held):
+        own = self._durable_index()
+        matches = sorted([own, *(progress.match for progress in self._voter_progress())], reverse=True)
+        quorum_index = matches[self._majority() - 1] if len(matches) >= self._majority() else 0
+        if quorum_index <= self.log.base.index or not self._may_commit(quorum_index):
             return
-        self._apply(held)
-        if not self._leads and held >= self._own_first:
-            self._leads = True
+        self._apply(quorum_index)
+        if not self._accepts_proposals and quorum_index >= self._term_start_index:
+            self._accepts_proposals = True
             self._effects.append(Lead(self.term, self.log.base.document))
         self._broadcast()
 
-    def _counted(self) -> Iterator[Progress]:
-        return (self._progress[peer] for peer in self.others if self._is_named(peer))
+    def _voter_progress(self) -> Iterator[Progress]:
+        return (self._progress[peer] for peer in self.others if self._has_voting_disk(peer))
 
-    def _held(self) -> int:
+    def _durable_index(self) -> int:
         """Return the index up to which this replica's log is known to be durable."""
         index, term = self._durable
         return index if self.log.term_at(index) == term else 0
@@ -791,12 +814,12 @@ class Node:
 
     # ---- disk and time -----------------------------------------------------------------------------------------------
 
-    def _persisted(self, sequence: int) -> None:
-        self._written = max(self._written, sequence)
-        while self._marks and self._marks[0][0] <= sequence:
-            _, index, term, self._durable_term = self._marks.popleft()
+    def _on_persisted(self, sequence: int) -> None:
+        self._persisted_sequence = max(self._persisted_sequence, sequence)
+        while self._pending_persists and self._pending_persists[0][0] <= sequence:
+            _, index, term, self._durable_term = self._pending_persists.popleft()
             self._durable = (index, term)
-        if self.role is Role.CANDIDATE and self._written >= self._ballot:
+        if self.role is Role.CANDIDATE and self._persisted_sequence >= self._vote_sequence:
             self._votes.add(self.id)
             self._count_votes()
         elif self.role is Role.LEADER:
@@ -805,30 +828,32 @@ class Node:
     def _run_timers(self) -> None:
         if self.role is not Role.LEADER:
             if self._is_due(self._election_at):
-                if self.role is Role.CANDIDATE and self._written < self._ballot:
-                    self._wait_for_leader()  # another campaign would only wait for the same slow disk
+                if self.role is Role.CANDIDATE and self._persisted_sequence < self._vote_sequence:
+                    self._reset_election_timer()  # another campaign would only wait for the same slow disk
                 elif self.is_voter:
                     self._start_pre_vote()
                 else:
                     self.leader = None
                     self._introduce(self.others)
-                    self._wait_for_leader()
-        elif not self._hears_majority():
+                    self._reset_election_timer()
+        elif not self._is_quorum_active():
             self._step_down("it has not heard from a majority")
             self.leader = None
-            self._wait_for_leader()
+            self._reset_election_timer()
         elif self._is_due(self._heartbeat_at):
             self._broadcast()
 
     def _is_due(self, timer: float) -> bool:
         return self._clock >= timer - RESOLUTION_S
 
-    def _hears_majority(self) -> bool:
+    def _is_quorum_active(self) -> bool:
         """Return whether a majority has answered within an election timeout of the logical clock (CheckQuorum)."""
-        heard = sum(self._clock - progress.heard <= self._timing.election_s for progress in self._counted())
-        return 1 + heard >= self._majority()
+        active = sum(
+            self._clock - progress.last_contact <= self._timing.election_s for progress in self._voter_progress()
+        )
+        return 1 + active >= self._majority()
 
-    def _changed(self, index: int | None) -> None:
+    def _mark_log_changed(self, index: int | None) -> None:
         """Note that the log has changed from `index` on and must be persisted. None means no change."""
         if index is not None:
             self._changed_from = index if self._changed_from is None else min(index, self._changed_from)
@@ -841,11 +866,11 @@ class Node:
     def _hard_state(self) -> HardState:
         return HardState(self.term, self.vote, self.log.base.index)
 
-    def _collect(self) -> tuple[Effect, ...]:
+    def _drain_effects(self) -> tuple[Effect, ...]:
         """Return and clear the pending effects: immediate sends, the Persist with dependent sends, then the rest."""
         effects: list[Effect] = list(self._sends)
         writes = self._state_changed or self._changed_from is not None
-        if writes or (self._replies and self._sequence > self._written):
+        if writes or (self._replies and self._sequence > self._persisted_sequence):
             effects.append(self._persist(writes))
         else:
             effects += self._replies
@@ -856,11 +881,13 @@ class Node:
 
     def _persist(self, writes: bool) -> Persist:
         self._sequence += 1
-        self._marks.append((self._sequence, self.log.last_index, self.log.last_term, self.term))
+        self._pending_persists.append((self._sequence, self.log.last_index, self.log.last_term, self.term))
         base, first = self.log.base, self._changed_from
         snapshot = None
         if first is not None and first <= base.index:  # changed and compacted in the same event
             snapshot, first = base, base.index + 1
         first = self.log.last_index + 1 if first is None else first
         then = tuple(self._replies)
-        return Persist(self._sequence, writes, self._hard_state(), snapshot, first, self.log.behind(first - 1), then)
+        return Persist(
+            self._sequence, writes, self._hard_state(), snapshot, first, self.log.entries_after(first - 1), then
+        )

@@ -11,19 +11,19 @@ NEVER = float("-inf")
 class Progress:
     """A peer's replication progress (figure 2: nextIndex, matchIndex), last contact and disk id.
 
-    Times are by the node's logical clock, except for `touched`.
+    Times are measured by the node's logical clock, except for `last_contact_real`.
     """
 
     next: int = 1
     match: int = 0
-    heard: float = 0.0  # last contact
-    touched: float = NEVER  # last contact, in real time
-    corrected: int = 0  # `next` after the last rejection; equal rejections are ignored until `corrected_until`
-    corrected_until: float = 0.0
+    last_contact: float = 0.0  # when the peer last responded
+    last_contact_real: float = NEVER  # when the peer last responded, in real time
+    resent_from: int = 0  # `next` after the last rejection, whose duplicates are ignored until `resend_paused_until`
+    resend_paused_until: float = 0.0
     disk: DiskId | None = None  # the disk from which the peer last sent a message
-    current_at: float = NEVER  # the peer holds everything that was committed at this time
-    goal: int = 0  # the commit index at `goal_at`, when the peer's present round of catching up began
-    goal_at: float = NEVER
+    caught_up_at: float = NEVER  # the peer holds everything that was committed at this time
+    round_index: int = 0  # the commit index when the peer's current round of catching up began
+    round_started_at: float = NEVER
 
     def acknowledge(self, index: int, commit: int, clock: float) -> None:
         """Record that the peer holds the log up to `index`, at a time when the leader has committed up to `commit`.
@@ -32,6 +32,6 @@ class Progress:
         """
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
-        if self.match >= self.goal:
-            self.current_at = clock if self.match >= commit else self.goal_at
-            self.goal, self.goal_at = commit, clock
+        if self.match >= self.round_index:
+            self.caught_up_at = clock if self.match >= commit else self.round_started_at
+            self.round_index, self.round_started_at = commit, clock

@@ -43,7 +43,7 @@ from orch_consensus_raft.events import (
     Tick,
     Transfer,
 )
-from orch_consensus_raft.messages import Configuration, Saved
+from orch_consensus_raft.messages import Configuration, PersistentState
 from orch_consensus_raft.node import Node, Role, Timing
 from orch_consensus_raft.transport import Transport
 from orch_consensus_raft.wal import LogInUse, WriteAheadLog
@@ -61,9 +61,9 @@ from orch_core.contracts.ids import CoordinatorId, Term
 from orch_core.failpoints import reach
 
 INBOX_SIZE = 256  # events; producers wait when the inbox is full
-UNHEARD_S = 1.0  # a peer that has not answered for this long is reported in the status
+UNRESPONSIVE_S = 1.0  # a peer that has not answered for this long is reported in the status
 DOCUMENT_LIMIT = 16 * 1024 * 1024  # bytes
-LOCK_PATIENCE_S = 5.0  # how long a restarted replica waits for its predecessor to unlock the log
+LOCK_TIMEOUT_S = 5.0  # how long a restarted replica waits for its predecessor to unlock the log
 LOCK_RETRY_S = 0.02
 
 logger = logging.getLogger(__name__)
@@ -79,22 +79,22 @@ class _Request:
 
 @dataclass(frozen=True, slots=True)
 class _Waiter:
-    """A request that the node has accepted or postponed, and that waits for the answer's index to be applied."""
+    """A pending request that waits until the log has been applied up to the index in the node's response."""
 
     answer: Accept | Postpone
     committed: "asyncio.Future[bool]"
     since: float
 
 
-class _Bell:
-    """A reusable notification that wakes all current waiters each time it is rung."""
+class _Notifier:
+    """A reusable asyncio event: each call of `notify_all` wakes the tasks that are waiting at that moment."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
-    def ring(self) -> None:
-        rung, self._event = self._event, asyncio.Event()
-        rung.set()
+    def notify_all(self) -> None:
+        previous, self._event = self._event, asyncio.Event()
+        previous.set()
 
     async def wait(self) -> None:
         await self._event.wait()
@@ -106,7 +106,7 @@ class RaftLeadership(Leadership):
     def __init__(self, replica: "RaftReplica", term: Term, document: bytes | None) -> None:
         self.term, self.document = term, document
         self._replica = replica
-        self._one_at_a_time = asyncio.Lock()
+        self._commit_lock = asyncio.Lock()
         self._over = asyncio.Event()
         self._reason = ""
 
@@ -117,13 +117,13 @@ class RaftLeadership(Leadership):
     async def commit(self, document: bytes) -> None:
         if len(document) > DOCUMENT_LIMIT:
             raise ConfigurationError(f"a document of {len(document)} bytes is larger than {DOCUMENT_LIMIT}")
-        async with self._one_at_a_time:
+        async with self._commit_lock:
             if self.is_over:
                 raise LeadershipLost(f"term {self.term} is over: {self._reason}")
-            await self._replica.ask(Proposal(self.term, bytes(document)))
+            await self._replica.submit(Proposal(self.term, bytes(document)))
 
     async def replace(self, replica: CoordinatorId) -> None:
-        await self._replica.ask(Replace(self.term, replica))
+        await self._replica.submit(Replace(self.term, replica))
 
     async def lost(self) -> None:
         await self._over.wait()
@@ -152,18 +152,19 @@ class RaftReplica(Consensus, ReplicaMembership):
         self._wal = WriteAheadLog(spec.folder, spec.id)
         self._transport = Transport(spec, self._deliver, self._peer_connected, self._peer_reset)
         self._inbox: asyncio.Queue[Event | _Request] = asyncio.Queue(INBOX_SIZE)
-        self._links: dict[PeerConnected | PeerReset, None] = {}  # connection events in order; at most two per peer
-        self._bell = _Bell()
+        # Connection events in the order of their arrival, at most two per peer.
+        self._link_events: dict[PeerConnected | PeerReset, None] = {}
+        self._state_changed = _Notifier()
         self._disk: ThreadPoolExecutor | None = None
         self._node: Node | None = None
         self._owner: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._unsaved: list[Persist] = []
         self._writing: asyncio.Future[None] | None = None
-        self._saves = self._sends = 0  # for failpoints
-        self._written: tuple[Persist, ...] = ()
+        self._saves = self._sends = 0  # counters that select where a test injects a failure
+        self._batch_in_flight: tuple[Persist, ...] = ()
         self._waiting: list[_Waiter] = []
-        self._configuration: Configuration | None = None  # the one that the transport follows
+        self._configuration: Configuration | None = None  # the last configuration that was passed to the transport
         self._dropped: dict[CoordinatorId, str] = {}  # the last reason that was logged for each sender
         self._newest: Committed | None = None
         self._leadership: RaftLeadership | None = None
@@ -187,7 +188,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         except BaseException:
             await self.close()
             raise
-        self._owner = asyncio.create_task(self._own(self._node), name=f"raft {self._spec.id}")
+        self._owner = asyncio.create_task(self._run_owner(self._node), name=f"raft {self._spec.id}")
 
     async def close(self) -> None:
         self._closed = True
@@ -210,7 +211,7 @@ class RaftReplica(Consensus, ReplicaMembership):
             self._check_alive()
             if self._leadership is not None and not self._leadership.is_over:
                 return self._leadership
-            await self._bell.wait()
+            await self._state_changed.wait()
 
     async def watch(self) -> AsyncIterator[Committed]:
         seen = 0
@@ -222,7 +223,7 @@ class RaftReplica(Consensus, ReplicaMembership):
                 continue
             if self._failure is not None:
                 raise self._failure
-            await self._bell.wait()
+            await self._state_changed.wait()
 
     def status(self) -> ConsensusStatus:
         node = self._node
@@ -234,10 +235,10 @@ class RaftReplica(Consensus, ReplicaMembership):
             role=_role(node),
             term=node.term,
             leader=node.leader,
-            quorum=node.in_touch(asyncio.get_running_loop().time()),
+            quorum=node.has_quorum(asyncio.get_running_loop().time()),
             commit_index=node.log.base.index,
             last_commit_s=self._last_commit_s,
-            unheard=node.unheard(UNHEARD_S),
+            unheard=node.unresponsive_peers(UNRESPONSIVE_S),
             refused=node.refused,
             missing=node.missing,
             voters=tuple(sorted(node.configuration.voters)),
@@ -246,25 +247,25 @@ class RaftReplica(Consensus, ReplicaMembership):
 
     async def add_learner(self, replica: CoordinatorId, address: str) -> None:
         split(address)  # raises ConfigurationError for a malformed address
-        await self.ask(AddLearner(self._term_led(), replica, address, self._spec.peers))
+        await self.submit(AddLearner(self._leader_term(), replica, address, self._spec.peers))
 
     async def promote(self, replica: CoordinatorId) -> None:
-        await self.ask(Promote(self._term_led(), replica))
+        await self.submit(Promote(self._leader_term(), replica))
 
     async def remove(self, replica: CoordinatorId) -> None:
-        await self.ask(Remove(self._term_led(), replica))
+        await self.submit(Remove(self._leader_term(), replica))
 
     async def transfer(self, replica: CoordinatorId) -> None:
-        await self.ask(Transfer(self._term_led(), replica))
+        await self.submit(Transfer(self._leader_term(), replica))
 
-    def _term_led(self) -> Term:
+    def _leader_term(self) -> Term:
         if self._leadership is None:
             raise LeadershipLost(f"replica {self._spec.id} is not the leader")
         return self._leadership.term
 
-    # ---- for its leadership, and for tests ---------------------------------------------------------------------------
+    # ---- for RaftLeadership and for tests ----------------------------------------------------------------------------
 
-    async def ask(self, event: Request) -> None:
+    async def submit(self, event: Request) -> None:
         """Submit a request and wait until it is committed or, for a `Transfer`, has begun.
 
         Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
@@ -272,11 +273,11 @@ class RaftReplica(Consensus, ReplicaMembership):
         """
         while True:
             self._check_alive()
-            ask = _Request(event, asyncio.get_running_loop().create_future())
-            await self._inbox.put(ask)
+            request = _Request(event, asyncio.get_running_loop().create_future())
+            await self._inbox.put(request)
             if self._closed or self._failure is not None:
                 self._fail_waiters("the replica ended")
-            if await ask.committed:
+            if await request.committed:
                 return
 
     async def resign(self, term: Term) -> None:
@@ -288,7 +289,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         if self._owner is not None:
             self._owner.cancel()
 
-    # ---- what happens ------------------------------------------------------------------------------------------------
+    # ---- callbacks of the transport and the timer --------------------------------------------------------------------
 
     async def _deliver(self, received: Received) -> None:
         await self._inbox.put(received)
@@ -299,24 +300,24 @@ class RaftReplica(Consensus, ReplicaMembership):
     def _peer_reset(self, peer: CoordinatorId) -> None:
         self._queue_link_event(PeerReset(peer))
 
-    def _queue_link_event(self, news: PeerConnected | PeerReset) -> None:
-        self._links.pop(news, None)
-        self._links[news] = None
-        self._ring()
+    def _queue_link_event(self, link_event: PeerConnected | PeerReset) -> None:
+        self._link_events.pop(link_event, None)
+        self._link_events[link_event] = None
+        self._wake_owner()
 
-    def _ring(self) -> None:
-        """Wake the owner task with a Tick, unless the inbox is full and will wake it anyway."""
+    def _wake_owner(self) -> None:
+        """Wake the task that runs the Raft node by queueing a Tick. A full inbox wakes the task anyway."""
         if not self._inbox.full():
             self._inbox.put_nowait(Tick())
 
-    # ---- the owner ---------------------------------------------------------------------------------------------------
+    # ---- the owner task, which runs the node -------------------------------------------------------------------------
 
-    async def _own(self, node: Node) -> None:
-        """Run the owner task: process events until the replica fails or is cancelled."""
+    async def _run_owner(self, node: Node) -> None:
+        """Pass events to the Raft node until the replica fails or this task is cancelled."""
         try:
-            self._turn(node, Tick())
+            self._process_batch(node, Tick())
             while self._failure is None:
-                self._turn(node, await self._inbox.get())
+                self._process_batch(node, await self._inbox.get())
         except OSError as error:
             self._fail(
                 ConfigurationError(
@@ -328,18 +329,18 @@ class RaftReplica(Consensus, ReplicaMembership):
             logger.exception("the replica broke replica=%s", self._spec.id)
             self._fail(OrchError(f"replica {self._spec.id} stopped: {error!r}; see its log"))
 
-    def _turn(self, node: Node, event: Event | _Request) -> None:
+    def _process_batch(self, node: Node, event: Event | _Request) -> None:
         """Handle `event` and all other pending events, start the next disk write, and reset the timer."""
         self._handle(node, event)
         for _ in range(self._inbox.qsize()):
             self._handle(node, self._inbox.get_nowait())
-        links, self._links = self._links, {}
-        for news in links:
-            self._handle(node, news)
-        self._take_written(node)
-        self._write(node)
+        links, self._link_events = self._link_events, {}
+        for link_event in links:
+            self._handle(node, link_event)
+        self._finish_write(node)
+        self._start_write(node)
         self._follow_configuration(node)
-        self._arm(node)
+        self._reset_timer(node)
 
     def _handle(self, node: Node, event: Event | _Request) -> None:
         now = asyncio.get_running_loop().time()
@@ -348,7 +349,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         else:
             self._perform(node, node.handle(event, now))
 
-    def _perform(self, node: Node, effects: tuple[Effect, ...], ask: _Request | None = None) -> None:
+    def _perform(self, node: Node, effects: tuple[Effect, ...], request: _Request | None = None) -> None:
         for effect in effects:
             match effect:
                 case Send():
@@ -365,16 +366,16 @@ class RaftReplica(Consensus, ReplicaMembership):
                     )
                     self._end_leadership(effect.reason)
                 case Accept() | Postpone():
-                    assert ask is not None, "only what was asked for is accepted"
+                    assert request is not None, "only what was asked for is accepted"
                     if effect.index > node.log.base.index:
-                        self._waiting.append(_Waiter(effect, ask.committed, asyncio.get_running_loop().time()))
-                    elif not ask.committed.done():
-                        ask.committed.set_result(True)
+                        self._waiting.append(_Waiter(effect, request.committed, asyncio.get_running_loop().time()))
+                    elif not request.committed.done():
+                        request.committed.set_result(True)
                 case Refuse():
-                    assert ask is not None, "only what was asked for is refused"
-                    if not ask.committed.done():
-                        kind = ConfigurationError if effect.leads else LeadershipLost
-                        ask.committed.set_exception(kind(effect.reason))
+                    assert request is not None, "only what was asked for is refused"
+                    if not request.committed.done():
+                        kind = ConfigurationError if effect.is_leader else LeadershipLost
+                        request.committed.set_exception(kind(effect.reason))
                 case Drop():
                     self._drop(effect)
                 case _:
@@ -393,13 +394,13 @@ class RaftReplica(Consensus, ReplicaMembership):
                 self._last_commit_s = asyncio.get_running_loop().time() - waiter.since
             if not waiter.committed.done():
                 waiter.committed.set_result(accepted)
-        self._bell.ring()
+        self._state_changed.notify_all()
 
     def _lead(self, effect: Lead) -> None:
         logger.info("leading replica=%s term=%d", self._spec.id, effect.term)
         document = effect.document.document if effect.document is not None else None
         self._leadership = RaftLeadership(self, effect.term, document)
-        self._bell.ring()
+        self._state_changed.notify_all()
 
     def _end_leadership(self, reason: str) -> None:
         for committed in (waiter.committed for waiter in self._waiting):
@@ -409,7 +410,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         if self._leadership is not None:
             self._leadership.end(reason)
             self._leadership = None
-        self._bell.ring()
+        self._state_changed.notify_all()
 
     def _drop(self, effect: Drop) -> None:
         if self._dropped.get(effect.sender) != effect.reason:
@@ -424,43 +425,43 @@ class RaftReplica(Consensus, ReplicaMembership):
             logger.info("configuration replica=%s voters=%s learners=%s", self._spec.id, voters, learners)
             self._transport.set_members(node.peers, configuration.addresses)
 
-    def _arm(self, node: Node) -> None:
+    def _reset_timer(self, node: Node) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(node.deadline, self._ring)
+        self._timer = asyncio.get_running_loop().call_at(node.deadline, self._wake_owner)
 
     # ---- the disk ----------------------------------------------------------------------------------------------------
 
-    async def _open_log(self) -> Saved:
+    async def _open_log(self) -> PersistentState:
         loop = asyncio.get_running_loop()
-        give_up_at = loop.time() + LOCK_PATIENCE_S
+        deadline = loop.time() + LOCK_TIMEOUT_S
         while True:
             try:
                 return await loop.run_in_executor(self._disk, self._wal.open)
             except LogInUse:
-                if loop.time() >= give_up_at:
+                if loop.time() >= deadline:
                     raise
             await asyncio.sleep(LOCK_RETRY_S)
 
-    def _write(self, node: Node) -> None:
-        """Start writing the accumulated Persists, unless a write is in progress."""
+    def _start_write(self, node: Node) -> None:
+        """Start writing the queued state changes to disk, unless a write is in progress."""
         while self._unsaved and self._writing is None:
-            self._written, self._unsaved = tuple(self._unsaved), []
-            writes = [persist for persist in self._written if persist.writes]
+            self._batch_in_flight, self._unsaved = tuple(self._unsaved), []
+            writes = [persist for persist in self._batch_in_flight if persist.writes]
             if writes:
                 loop = asyncio.get_running_loop()
-                self._writing = loop.run_in_executor(self._disk, self._save, writes, node.memory())
-                self._writing.add_done_callback(lambda _: self._ring())
+                self._writing = loop.run_in_executor(self._disk, self._save, writes, node.persistent_state())
+                self._writing.add_done_callback(lambda _: self._wake_owner())
             else:
-                self._take_written(node)
+                self._finish_write(node)
 
-    def _save(self, writes: list[Persist], memory: Saved) -> None:
+    def _save(self, writes: list[Persist], state: PersistentState) -> None:
         self._saves += 1
         reach("persist", self._saves)
-        self._wal.write(writes, memory)
+        self._wal.write(writes, state)
         reach("persisted", self._saves)
 
-    def _take_written(self, node: Node) -> None:
+    def _finish_write(self, node: Node) -> None:
         """Send the messages that waited for a finished write, and notify the node.
 
         Raises OSError if the write failed.
@@ -470,14 +471,14 @@ class RaftReplica(Consensus, ReplicaMembership):
                 return
             self._writing.result()
             self._writing = None
-        batch, self._written = self._written, ()
+        batch, self._batch_in_flight = self._batch_in_flight, ()
         for persist in batch:
             for send in persist.then:
                 self._send(send)
         if batch:
             self._handle(node, Persisted(batch[-1].sequence))
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- shutdown and failure ----------------------------------------------------------------------------------------
 
     def _check_alive(self) -> None:
         if self._failure is not None:
@@ -494,8 +495,8 @@ class RaftReplica(Consensus, ReplicaMembership):
     def _fail_waiters(self, reason: str) -> None:
         """Fail all pending requests with LeadershipLost, and end the leadership."""
         while not self._inbox.empty():
-            if isinstance(ask := self._inbox.get_nowait(), _Request) and not ask.committed.done():
-                ask.committed.set_exception(LeadershipLost(reason))
+            if isinstance(request := self._inbox.get_nowait(), _Request) and not request.committed.done():
+                request.committed.set_exception(LeadershipLost(reason))
         self._end_leadership(reason)
 
 

@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from orch_consensus_raft.events import Received
-from orch_consensus_raft.messages import UNNAMED, VERSION, DiskId, Message, decode, encode
+from orch_consensus_raft.messages import LEGACY_DISK, VERSION, DiskId, Message, decode, encode
 from orch_core.contracts.consensus import ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId
@@ -34,11 +34,11 @@ from orch_core.network import links
 from orch_core.network.hosts import leaves_host
 
 FRAME_LIMIT = 64 * 1024 * 1024  # bytes: a snapshot, and a tail of 32 MiB after it
-GREETING_LIMIT = 1024  # bytes of a frame before the peer has proved who it is
+HANDSHAKE_LIMIT = 1024  # bytes of a frame before the peer has proved who it is
 UNSENT_LIMIT = 8 * 1024 * 1024  # bytes waiting for one peer, above which messages to it are dropped
-CONNECT_TIMEOUT_S = 0.2  # for connecting and for the greeting, each
+CONNECT_TIMEOUT_S = 0.2  # applies separately to connecting and to the handshake
 REDIAL_S, REDIAL_LIMIT_S = 0.02, 0.1
-UNANSWERED_MS = 300
+TCP_USER_TIMEOUT_MS = 300
 NONCE_SIZE = 16
 
 _LENGTH = struct.Struct("!I")
@@ -71,20 +71,20 @@ class Transport:
         self._tls_token = spec.tls_token
         self._listener = spec.listener
         self._deliver, self._on_connected, self._on_reset = deliver, on_connected, on_reset
-        self._disk = UNNAMED
+        self._disk = LEGACY_DISK
         self._server: links.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._outward: dict[CoordinatorId, asyncio.StreamWriter] = {}
-        self._inward: dict[tuple[CoordinatorId, DiskId], asyncio.StreamWriter] = {}
+        self._outbound: dict[CoordinatorId, asyncio.StreamWriter] = {}
+        self._inbound: dict[tuple[CoordinatorId, DiskId], asyncio.StreamWriter] = {}
         self._dropping: set[CoordinatorId] = set()
         self._members: dict[CoordinatorId, str] = {}  # the addresses of the other members
-        self._callers: dict[CoordinatorId, str] = {}  # the addresses of the peers in `_inward`, from their handshakes
+        self._callers: dict[CoordinatorId, str] = {}  # the addresses of the peers in `_inbound`, from their handshakes
         self._diallers: dict[tuple[CoordinatorId, str], asyncio.Task[None]] = {}  # by peer and address
-        self._misdirected: set[tuple[str, str]] = set()  # (from, to) of the greetings for other replicas, once logged
+        self._misdirected: set[tuple[str, str]] = set()  # (sender, recipient) of misdirected handshakes already logged
         self._aborted = False
 
     async def start(self, disk: DiskId) -> None:
-        """Start listening, identifying as `disk`.
+        """Start listening for peers. `disk` is the disk id that this replica sends in its handshakes.
 
         Raises ConfigurationError if listening fails.
         """
@@ -93,7 +93,7 @@ class Transport:
         if self._listener is None:
             self._listener = links.reserve(address)
         token = self._tls_token if leaves_host(address) else ""
-        self._server = links.Server(self._listener, self._accept, self._broke, token)
+        self._server = links.Server(self._listener, self._accept, self._on_server_error, token)
         try:
             self._server.start()
         except OSError as error:
@@ -107,7 +107,7 @@ class Transport:
 
     def send(self, peer: CoordinatorId, message: Message) -> None:
         """Send a message without blocking, or drop it if `peer` is not connected or not reading."""
-        writer = self._outward.get(peer)
+        writer = self._outbound.get(peer)
         if writer is None or writer.is_closing():
             return
         if writer.transport.get_write_buffer_size() > UNSENT_LIMIT:
@@ -123,7 +123,7 @@ class Transport:
         self._aborted = True
         if self._server is not None:
             self._server.abort()
-        for writer in [*self._outward.values(), *self._inward.values()]:
+        for writer in [*self._outbound.values(), *self._inbound.values()]:
             writer.transport.abort()
         for task in self._tasks:
             task.cancel()
@@ -137,12 +137,13 @@ class Transport:
         if self._listener is not None:
             self._listener.close()
 
-    # ---- outward -----------------------------------------------------------------------------------------------------
+    # ---- outbound connections ----------------------------------------------------------------------------------------
 
     def _update_diallers(self) -> None:
-        """Run one dialling task for each member and each connected caller, and cancel the others.
+        """Keep one connecting task for each member and each inbound peer, and cancel the rest.
 
-        A member's address overrides that of a caller with the same id, which may belong to another group.
+        If a member and an inbound peer have the same id, the member's address is used, because the inbound peer may
+        belong to another group.
         """
         wanted = set() if self._aborted else set({**self._callers, **self._members}.items())
         for unwanted in self._diallers.keys() - wanted:
@@ -163,42 +164,44 @@ class Transport:
                 pause = min(pause * 1.5, REDIAL_LIMIT_S)
             else:
                 pause = REDIAL_S
-                await self._hold_outward(peer, reader, writer)
+                await self._serve_outbound(peer, reader, writer)
             await asyncio.sleep(pause)
 
     async def _dial(self, peer: CoordinatorId, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         sock = await links.dial(address, CONNECT_TIMEOUT_S, self._tls_token)
-        reader, writer = await links.streams(sock, unanswered_ms=UNANSWERED_MS)
+        reader, writer = await links.streams(sock, unanswered_ms=TCP_USER_TIMEOUT_MS)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                await self._greet(peer, reader, writer)
+                await self._client_handshake(peer, reader, writer)
         except BaseException:
             writer.transport.abort()
             raise
         return reader, writer
 
-    async def _greet(self, peer: CoordinatorId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Perform the dialler's side of the authentication handshake."""
-        theirs, mine = await _read_frame(reader, GREETING_LIMIT), secrets.token_bytes(NONCE_SIZE)
-        proof = self._proof(b"dial", theirs, mine, self._me, peer, self._disk, self._peers[self._me])
+    async def _client_handshake(
+        self, peer: CoordinatorId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Perform the client side of the authentication handshake."""
+        peer_nonce, own_nonce = await _read_frame(reader, HANDSHAKE_LIMIT), secrets.token_bytes(NONCE_SIZE)
+        proof = self._proof(b"dial", peer_nonce, own_nonce, self._me, peer, self._disk, self._peers[self._me])
         hello = {
             "version": VERSION,
             "from": self._me,
             "disk": self._disk,
             "address": self._peers[self._me],
             "to": peer,
-            "nonce": mine.hex(),
+            "nonce": own_nonce.hex(),
             "proof": proof.hex(),
         }
         _write_frame(writer, json.dumps(hello).encode())
-        answer = await _read_frame(reader, GREETING_LIMIT)
-        if not hmac.compare_digest(answer, self._proof(b"accept", theirs, mine, self._me, peer)):
+        answer = await _read_frame(reader, HANDSHAKE_LIMIT)
+        if not hmac.compare_digest(answer, self._proof(b"accept", peer_nonce, own_nonce, self._me, peer)):
             raise MalformedMessage(f"the process that answers for {peer} does not know the job's token")
 
-    async def _hold_outward(
+    async def _serve_outbound(
         self, peer: CoordinatorId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        self._outward[peer] = writer
+        self._outbound[peer] = writer
         self._connected(peer)
         try:
             await reader.read(1)  # the peer never sends on this connection, so this waits for its end
@@ -206,57 +209,62 @@ class Transport:
             logger.debug("link broke replica=%s peer=%s error=%r", self._me, peer, error)
         finally:
             writer.transport.abort()
-            if self._outward.get(peer) is writer:
-                del self._outward[peer]
+            if self._outbound.get(peer) is writer:
+                del self._outbound[peer]
         self._reset(peer)
 
-    # ---- inward ------------------------------------------------------------------------------------------------------
+    # ---- inbound connections -----------------------------------------------------------------------------------------
 
     async def _accept(self, sock: socket.socket) -> None:
-        reader, writer = await links.streams(sock, unanswered_ms=UNANSWERED_MS)
+        reader, writer = await links.streams(sock, unanswered_ms=TCP_USER_TIMEOUT_MS)
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                caller = await self._answer(reader, writer)
+                caller = await self._server_handshake(reader, writer)
             if caller is not None:
-                await self._hold_inward(caller, reader, writer)
+                await self._serve_inbound(caller, reader, writer)
         except (OSError, EOFError, ValueError, MalformedMessage) as error:
             where = writer.get_extra_info("peername")
             logger.warning("connection refused replica=%s from=%s error=%s", self._me, where, str(error) or repr(error))
         finally:
             writer.transport.abort()
 
-    def _broke(self, error: BaseException) -> None:
+    def _on_server_error(self, error: BaseException) -> None:
         logger.error("a connection broke replica=%s", self._me, exc_info=error)
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Caller | None:
-        """Perform the acceptor's side of the handshake, and return the caller, or None if it means another replica."""
-        mine = secrets.token_bytes(NONCE_SIZE)
-        _write_frame(writer, mine)
-        hello = json.loads(await _read_frame(reader, GREETING_LIMIT))
+    async def _server_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Caller | None:
+        """Perform the server side of the authentication handshake, and return the peer's identity.
+
+        Returns None if the peer wanted to reach another replica.
+        """
+        own_nonce = secrets.token_bytes(NONCE_SIZE)
+        _write_frame(writer, own_nonce)
+        hello = json.loads(await _read_frame(reader, HANDSHAKE_LIMIT))
         if not isinstance(hello, dict) or hello.get("version") != VERSION:
             raise MalformedMessage(f"not a greeting of version {VERSION}")
-        given = [hello.get(key) for key in ("from", "disk", "address", "to", "nonce", "proof")]
-        if not all(isinstance(value, str) for value in given):
+        fields = [hello.get(key) for key in ("from", "disk", "address", "to", "nonce", "proof")]
+        if not all(isinstance(value, str) for value in fields):
             raise MalformedMessage("a greeting lacks something")
-        peer, disk, address, meant, nonce, proof = map(str, given)
-        theirs = bytes.fromhex(nonce)
-        expected = self._proof(b"dial", mine, theirs, peer, meant, disk, address)
+        peer, disk, address, recipient, nonce, proof = map(str, fields)
+        peer_nonce = bytes.fromhex(nonce)
+        expected = self._proof(b"dial", own_nonce, peer_nonce, peer, recipient, disk, address)
         if not hmac.compare_digest(bytes.fromhex(proof), expected):
             raise MalformedMessage(f"{peer!r} does not know the job's token")
-        if meant != self._me or peer == self._me:
-            if (peer, meant) not in self._misdirected:  # the caller retries until it learns of a removal
-                logger.warning("connection for another replica refused replica=%s from=%s to=%s", self._me, peer, meant)
-            self._misdirected.add((peer, meant))
+        if recipient != self._me or peer == self._me:
+            if (peer, recipient) not in self._misdirected:  # the caller retries until it learns of a removal
+                logger.warning(
+                    "connection for another replica refused replica=%s from=%s to=%s", self._me, peer, recipient
+                )
+            self._misdirected.add((peer, recipient))
             return None
-        _write_frame(writer, self._proof(b"accept", mine, theirs, peer, self._me))
+        _write_frame(writer, self._proof(b"accept", own_nonce, peer_nonce, peer, self._me))
         return _Caller(CoordinatorId(peer), DiskId(disk), address)
 
-    async def _hold_inward(self, caller: _Caller, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_inbound(self, caller: _Caller, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer, disk, address = caller
-        who = peer, disk  # a replaced replica may still run and dial; that must not affect its successor's link
-        if (old := self._inward.get(who)) is not None:
-            old.transport.abort()  # its dialler has abandoned it
-        self._inward[who], self._callers[peer] = writer, address
+        identity = peer, disk  # a replaced replica may still connect, and must not displace its successor's link
+        if (old := self._inbound.get(identity)) is not None:
+            old.transport.abort()  # the peer has abandoned the old connection
+        self._inbound[identity], self._callers[peer] = writer, address
         self._update_diallers()
         self._connected(peer)
         try:
@@ -267,20 +275,20 @@ class Transport:
         except (OSError, EOFError) as error:
             logger.debug("link broke replica=%s peer=%s error=%r", self._me, peer, error)
         finally:
-            if self._inward.get(who) is writer:
-                del self._inward[who]
-                if not self._is_calling(peer):
+            if self._inbound.get(identity) is writer:
+                del self._inbound[identity]
+                if not self._has_inbound(peer):
                     del self._callers[peer]
                     self._update_diallers()
         self._reset(peer)
 
-    # ---- both --------------------------------------------------------------------------------------------------------
+    # ---- both directions ---------------------------------------------------------------------------------------------
 
-    def _is_calling(self, peer: CoordinatorId) -> bool:
-        return any(peer == one for one, _ in self._inward)
+    def _has_inbound(self, peer: CoordinatorId) -> bool:
+        return any(peer == caller for caller, _ in self._inbound)
 
     def _connected(self, peer: CoordinatorId) -> None:
-        if peer in self._outward and self._is_calling(peer):
+        if peer in self._outbound and self._has_inbound(peer):
             logger.info("peer connected replica=%s peer=%s", self._me, peer)
             self._on_connected(peer)
 
@@ -288,8 +296,8 @@ class Transport:
         logger.info("peer connection reset replica=%s peer=%s", self._me, peer)
         self._on_reset(peer)
 
-    def _proof(self, side: bytes, acceptors: bytes, diallers: bytes, *claims: str) -> bytes:
-        parts = (side, acceptors, diallers, *(claim.encode() for claim in claims))
+    def _proof(self, side: bytes, server_nonce: bytes, client_nonce: bytes, *claims: str) -> bytes:
+        parts = (side, server_nonce, client_nonce, *(claim.encode() for claim in claims))
         return hmac.digest(self._token, b"".join(_LENGTH.pack(len(part)) + part for part in parts), "sha256")
 
 

@@ -37,26 +37,26 @@ from typing import Any
 from orch_consensus_raft.events import Persist
 from orch_consensus_raft.log import Log
 from orch_consensus_raft.messages import (
-    NOTHING,
-    UNNAMED,
+    EMPTY_SNAPSHOT,
+    LEGACY_DISK,
     DiskId,
     Entry,
     HardState,
+    PersistentState,
     Reader,
-    Saved,
-    decode_saved,
-    encode_saved,
+    decode_update,
+    encode_update,
 )
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.filesystem import flush_folder, is_full
 
 FORMAT = 3
-FIXED_FORMAT = 2  # the format of earlier releases whose configurations have only voters
-UNNAMED_FORMAT = 1  # the format of earlier releases, without disk ids and configurations
-REWRITE_BYTES = 2 * 1024 * 1024  # a file is rewritten when it is larger than this ...
-REWRITE_FACTOR = 8  # ... and larger than this many documents
-RESERVE_BYTES, RESERVE_FACTOR = 512 * 1024, 4  # likewise, the size of each reserve
+FORMAT_WITHOUT_LEARNERS = 2  # the format of earlier releases whose configurations have only voters
+FORMAT_WITHOUT_DISK_IDS = 1  # the format of earlier releases, without disk ids and configurations
+REWRITE_BYTES = 2 * 1024 * 1024  # the file is compacted once it exceeds both this size and the next limit
+REWRITE_FACTOR = 8  # the size limit as a multiple of the largest document
+RESERVE_BYTES, RESERVE_FACTOR = 512 * 1024, 4  # a reserve file's minimum size, in bytes and in documents
 
 _HEAD = struct.Struct("!8sQII")
 _SIZE = struct.Struct("!Q")
@@ -81,32 +81,32 @@ class Framing:
         head = _HEAD.pack(self.magic, len(body), self.checksum(self.magic + size), self.checksum(body))
         return head + body
 
-    def body_at(self, data: bytes, at: int) -> bytes | None:
-        """Return the body of the intact record at offset `at`, or None if there is none."""
-        head = data[at : at + _HEAD.size]
+    def body_at(self, data: bytes, offset: int) -> bytes | None:
+        """Return the body of the intact record at `offset`, or None if there is none."""
+        head = data[offset : offset + _HEAD.size]
         if len(head) < _HEAD.size:
             return None
         magic, size, head_sum, body_sum = _HEAD.unpack(head)
         if magic != self.magic or head_sum != self.checksum(magic + _SIZE.pack(size)):
             return None
-        body = data[at + _HEAD.size : at + _HEAD.size + size]
+        body = data[offset + _HEAD.size : offset + _HEAD.size + size]
         return body if len(body) == size and self.checksum(body) == body_sum else None
 
     def split(self, data: bytes) -> tuple[list[bytes], int]:
         """Return the bodies of the leading intact records, and the offset at which they end."""
-        bodies, at = [], 0
-        while (body := self.body_at(data, at)) is not None:
+        bodies, offset = [], 0
+        while (body := self.body_at(data, offset)) is not None:
             bodies.append(body)
-            at += _HEAD.size + len(body)
-        return bodies, at
+            offset += _HEAD.size + len(body)
+        return bodies, offset
 
-    def has_record_behind(self, data: bytes, damaged: int) -> bool:
+    def has_record_after(self, data: bytes, damaged: int) -> bool:
         """Return whether an intact record begins anywhere after the offset `damaged`."""
-        at = data.find(self.magic, damaged + 1)
-        while at >= 0:
-            if self.body_at(data, at) is not None:
+        offset = data.find(self.magic, damaged + 1)
+        while offset >= 0:
+            if self.body_at(data, offset) is not None:
                 return True
-            at = data.find(self.magic, at + 1)
+            offset = data.find(self.magic, offset + 1)
         return False
 
 
@@ -134,7 +134,7 @@ class WriteAheadLog:
         self._size = 0
         self._broken = False
 
-    def open(self) -> Saved:
+    def open(self) -> PersistentState:
         """Lock the log and return its saved state, creating a new log if there is none.
 
         Raises ConfigurationError if another process has the log open, if it belongs to another replica, or if it is
@@ -142,9 +142,9 @@ class WriteAheadLog:
         """
         try:
             self._make_folder()
-            saved = self._read() if self.path.exists() else Saved(disk=_new_disk())
+            saved = self._read() if self.path.exists() else PersistentState(disk=_new_disk())
             self._disk = saved.disk
-            with self._or_in_reserve(saved):
+            with self._fall_back_to_reserve(saved):
                 self._rewrite(saved)  # also proves that the disk is writable
         except OSError as error:
             self.close()
@@ -156,8 +156,8 @@ class WriteAheadLog:
             raise
         return saved
 
-    def write(self, batch: Sequence[Persist], memory: Saved) -> None:
-        """Make `batch` durable. `memory` is the complete state after it, in case the file must be rewritten.
+    def write(self, batch: Sequence[Persist], state: PersistentState) -> None:
+        """Make `batch` durable. `state` is the complete state after the batch, in case the file must be rewritten.
 
         Raises OSError, after which every later write fails, too.
         """
@@ -165,21 +165,21 @@ class WriteAheadLog:
             raise OSError("an earlier write failed")
         try:
             body = b"".join(
-                encode_saved(
-                    Saved(persist.state, persist.snapshot or NOTHING, persist.entries),
+                encode_update(
+                    PersistentState(persist.state, persist.snapshot or EMPTY_SNAPSHOT, persist.entries),
                     persist.first,
-                    whole=persist.snapshot is not None,
+                    has_snapshot=persist.snapshot is not None,
                 )
                 for persist in batch
             )
             if not self._is_in_place():
                 logger.warning("log was deleted, written anew replica=%s file=%s", self._owner, self.path)
                 self._make_folder()
-                self._rewrite(memory)
+                self._rewrite(state)
                 return
-            with self._or_in_reserve(memory):
-                if self._size + len(body) > max(REWRITE_BYTES, REWRITE_FACTOR * _document_bytes(memory)):
-                    self._rewrite(memory)
+            with self._fall_back_to_reserve(state):
+                if self._size + len(body) > max(REWRITE_BYTES, REWRITE_FACTOR * _document_bytes(state)):
+                    self._rewrite(state)
                 else:
                     self._size += _write_all(self._file, _record(body))
                     os.fdatasync(self._file)
@@ -197,7 +197,10 @@ class WriteAheadLog:
             return False
 
     def close(self) -> None:
-        """Close the file and release the lock, and the reserves unless a write has failed. Idempotent."""
+        """Close the log and release its lock. May be called more than once.
+
+        The files that reserve disk space are deleted, unless a write has failed.
+        """
         with contextlib.suppress(OSError):
             for reserve in self._reserves if self._file >= 0 and not self._broken and self._is_in_place() else ():
                 reserve.unlink()
@@ -217,30 +220,31 @@ class WriteAheadLog:
         except BlockingIOError as error:
             raise LogInUse(f"another process uses {self.path}: end it before replica {self._owner} starts") from error
 
-    def _read(self) -> Saved:
+    def _read(self) -> PersistentState:
         data = self.path.read_bytes()
         framing = self._framing_of(data)
-        bodies, sound = framing.split(data)
-        if data[sound:].strip(b"\0"):  # a reserve ends in zeros
-            if framing.has_record_behind(data, sound):
-                raise self._damage(f"the record at byte {sound} is damaged and later ones are not")
+        bodies, intact_bytes = framing.split(data)
+        if data[intact_bytes:].strip(b"\0"):  # a reserve ends in zeros
+            if framing.has_record_after(data, intact_bytes):
+                raise self._corruption_error(f"the record at byte {intact_bytes} is damaged and later ones are not")
             logger.warning(
                 "torn tail of the log cut off replica=%s file=%s at=%d lost_bytes=%d",
                 self._owner,
                 self.path,
-                sound,
-                len(data) - sound,
+                intact_bytes,
+                len(data) - intact_bytes,
             )
         if not bodies:
-            raise self._damage("its first record is damaged")
+            raise self._corruption_error("its first record is damaged")
         header = self._header(bodies[0])
         try:
             saved = _replay(bodies[1:])
         except (MalformedMessage, UnicodeDecodeError) as error:
-            raise self._damage(f"a record with the right checksum makes no sense: {error}") from error
-        if header["format"] != UNNAMED_FORMAT:
+            raise self._corruption_error(f"a record with the right checksum makes no sense: {error}") from error
+        if header["format"] != FORMAT_WITHOUT_DISK_IDS:
             return replace(saved, disk=DiskId(header["disk"]))
-        return replace(saved, disk=UNNAMED if saved.state.term else _new_disk())  # without a term it has never voted
+        # A replica that is still in term 0 has never voted, so it can get a new disk id.
+        return replace(saved, disk=LEGACY_DISK if saved.state.term else _new_disk())
 
     def _framing_of(self, data: bytes) -> Framing:
         if CRC32C is None and data.startswith(_CRC32C_MAGIC):
@@ -253,8 +257,8 @@ class WriteAheadLog:
         try:
             header: dict[str, Any] = json.loads(body)
         except ValueError as error:
-            raise self._damage("its first record is no header") from error
-        if header.get("format") not in (UNNAMED_FORMAT, FIXED_FORMAT, FORMAT):
+            raise self._corruption_error("its first record is no header") from error
+        if header.get("format") not in (FORMAT_WITHOUT_DISK_IDS, FORMAT_WITHOUT_LEARNERS, FORMAT):
             raise ConfigurationError(
                 f"{self.path} has format {header.get('format')}; this program reads {FORMAT}: use the one that wrote it"
             )
@@ -264,47 +268,50 @@ class WriteAheadLog:
             )
         return header
 
-    def _damage(self, what: str) -> ConfigurationError:
+    def _corruption_error(self, reason: str) -> ConfigurationError:
         return ConfigurationError(
-            f"the log {self.path} of replica {self._owner} is corrupt: {what}; restore the file, or, if the others"
+            f"the log {self.path} of replica {self._owner} is corrupt: {reason}; restore the file, or, if the others"
             f" are sound, delete it, start the replica again and type `orch evict {self._owner} --dead`"
         )
 
-    def _rewrite(self, memory: Saved) -> None:
+    def _rewrite(self, state: PersistentState) -> None:
         self._temporary.unlink(missing_ok=True)  # after a crash it may be a link to a reserve
         file = os.open(self._temporary, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            size = _write_all(file, self._whole(memory))
+            size = _write_all(file, self._encode_file(state))
             os.fsync(file)
             self._install(file, size)
         except OSError:
             _close(file)
             raise
         for reserve in self._reserves:
-            _allocate(reserve, _reserve_bytes(memory))
+            _allocate(reserve, _reserve_bytes(state))
 
     @contextlib.contextmanager
-    def _or_in_reserve(self, memory: Saved) -> Iterator[None]:
-        """Make `memory` durable in a reserve if the block finds the disk full. Raises the block's error otherwise."""
+    def _fall_back_to_reserve(self, state: PersistentState) -> Iterator[None]:
+        """Write `state` into a preallocated reserve file if the `with` block fails because the disk is full.
+
+        The block's error is raised if it has another cause, or if the reserve cannot be written either.
+        """
         try:
             yield
         except OSError as error:
             if not is_full(error):
                 raise
             try:
-                self._rewrite_in_reserve(memory)
+                self._rewrite_in_reserve(state)
             except OSError as second:
                 raise error from second
 
-    def _rewrite_in_reserve(self, memory: Saved) -> None:
-        log = Log(memory)  # a state that was just read has all entries since the last rewrite
-        data = self._whole(replace(memory, snapshot=log.base, entries=log.tail))
+    def _rewrite_in_reserve(self, state: PersistentState) -> None:
+        log = Log(state)  # a state that was just read has all entries since the last rewrite
+        data = self._encode_file(replace(state, snapshot=log.base, entries=log.tail))
         self._temporary.unlink(missing_ok=True)
-        flush_folder(self.path.parent)  # or a power failure could give the log's name back to the other reserve
-        reserve = next(one for one in self._reserves if not one.samefile(self.path))
+        flush_folder(self.path.parent)  # otherwise the other reserve could be the log again after a power failure
+        reserve = next(path for path in self._reserves if not path.samefile(self.path))
         file = os.open(reserve, os.O_RDWR | os.O_CLOEXEC)
         try:
-            padded = data.ljust(min(os.fstat(file).st_size, _reserve_bytes(memory)), b"\0")
+            padded = data.ljust(min(os.fstat(file).st_size, _reserve_bytes(state)), b"\0")
             os.ftruncate(file, _write_all(file, padded))
             os.fdatasync(file)
             os.lseek(file, len(data), os.SEEK_SET)
@@ -314,12 +321,12 @@ class WriteAheadLog:
             _close(file)
             raise
 
-    def _whole(self, memory: Saved) -> bytes:
+    def _encode_file(self, state: PersistentState) -> bytes:
         header = json.dumps({"format": FORMAT, "owner": self._owner, "disk": self._disk}).encode()
-        return _record(header) + _record(encode_saved(memory, memory.snapshot.index + 1, whole=True))
+        return _record(header) + _record(encode_update(state, state.snapshot.index + 1, has_snapshot=True))
 
     def _install(self, file: int, size: int) -> None:
-        """Make the synced temporary file the log, and append to `file` from now on."""
+        """Rename the synced temporary file to the log's name, and append to `file` from now on."""
         os.rename(self._temporary, self.path)
         flush_folder(self.path.parent)
         old, self._file, self._size = self._file, file, size
@@ -331,24 +338,25 @@ def _new_disk() -> DiskId:
 
 
 class LogInUse(ConfigurationError):
-    """The error for a log that another process has locked. A retry may succeed, as a dying process holds its lock until
-    it exits.
+    """The error raised when another process has locked the write-ahead log.
+
+    A retry may succeed, because a dying process holds its lock until it exits.
     """
 
 
-def _document_bytes(memory: Saved) -> int:
+def _document_bytes(state: PersistentState) -> int:
     """Return the size of the largest document in a state."""
-    committed = memory.snapshot.document
-    documents = (None if committed is None else committed.document, *(entry.document for entry in memory.entries))
+    committed = state.snapshot.document
+    documents = (None if committed is None else committed.document, *(entry.document for entry in state.entries))
     return max(len(document or b"") for document in documents)
 
 
-def _reserve_bytes(memory: Saved) -> int:
-    return max(RESERVE_BYTES, RESERVE_FACTOR * _document_bytes(memory))
+def _reserve_bytes(state: PersistentState) -> int:
+    return max(RESERVE_BYTES, RESERVE_FACTOR * _document_bytes(state))
 
 
 def _allocate(path: Path, size: int) -> None:
-    """Give a file at least `size` bytes of the disk, if there is room."""
+    """Preallocate `size` bytes for the file at `path`, and ignore errors such as a full disk."""
     file = -1
     with contextlib.suppress(OSError):
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -368,24 +376,27 @@ def _write_all(file: int, data: bytes) -> int:
 
 
 def _close(file: int) -> None:
-    """Close a descriptor, if it is one. A network file system may repeat a write's error here."""
+    """Close a file descriptor unless it is negative.
+
+    Errors are ignored, because a network file system may report an earlier write's error again on close.
+    """
     if file >= 0:
         with contextlib.suppress(OSError):
             os.close(file)
 
 
-def _replay(bodies: Sequence[bytes]) -> Saved:
-    state, snapshot, entries = HardState(), NOTHING, list[Entry]()
+def _replay(bodies: Sequence[bytes]) -> PersistentState:
+    state, snapshot, entries = HardState(), EMPTY_SNAPSHOT, list[Entry]()
     for body in bodies:
         reader = Reader(body)
         while not reader.empty:
-            saved, first, whole = decode_saved(reader)
+            saved, first, has_snapshot = decode_update(reader)
             state = saved.state
-            if whole:
+            if has_snapshot:
                 snapshot, entries = saved.snapshot, []
-            at = first - snapshot.index - 1
-            if not 0 <= at <= len(entries):
+            offset = first - snapshot.index - 1
+            if not 0 <= offset <= len(entries):
                 raise MalformedMessage(f"entries at {first} do not follow {snapshot.index + len(entries)}")
             if saved.entries:
-                entries[at:] = saved.entries
-    return Saved(state, snapshot, tuple(entries))
+                entries[offset:] = saved.entries
+    return PersistentState(state, snapshot, tuple(entries))

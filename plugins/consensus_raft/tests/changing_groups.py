@@ -1,4 +1,4 @@
-"""The simulation of `simulation`, with an operator that keeps changing the group.
+"""A Raft simulation in which an operator keeps changing the group's membership.
 
 The operator adds, promotes and removes replicas and transfers the leadership at random, without regard for what is
 sensible: it also asks a leader that has just been elected, or whose last change is not committed. Removed replicas keep
@@ -6,8 +6,8 @@ running and restart from their disks. Hosts vanish for good without a reset. The
 **at effect boundaries**, above all where a configuration is written or sent. A message arrives only if its sender has a
 way to know the receiver's address.
 
-In the calm phase a leader is required whenever a majority of every configuration that may still take effect runs. That
-leader must then keep its term, whatever the removed replicas do.
+In the final, fault-free phase, a leader is required if every configuration that may still take effect has a running
+majority. That leader must then keep its term, whatever the removed replicas do.
 
 ``python plugins/consensus_raft/tests/changing_groups.py --seeds 10000`` runs many and prints what happened in them.
 """
@@ -29,13 +29,13 @@ REMOVED_LIMIT = 3  # removed replicas that keep running; the hosts of earlier on
 
 @dataclass(frozen=True, slots=True)
 class Churn:
-    """The operator's behaviour, and the faults that are aimed at it. Rates are per second."""
+    """The frequency of membership changes, and of the faults that are timed to hit them. Rates are per second."""
 
     changes: float = 10.0
     eager: float = 0.0  # probability of a request right after an election, and right after another request
     voters: int = 3  # the size around which the group moves
     splits: float = 0.0  # probability of a cut, at an effect that carries a configuration
-    crashes: float = 0.0  # probability of a crash there
+    crashes: float = 0.0  # probability of a crash at an effect that carries a configuration
     vanishes: float = 0.0
 
     @classmethod
@@ -55,29 +55,29 @@ RIVAL_CHANGES = Faults(resets=10.0, cut_s=0.7, proposals=2.0), Churn(changes=3.0
 
 
 class ChangingCluster(RaftCluster):
-    """A simulation that `replicas` found, and whose members then come and go."""
+    """A simulated group that starts with `replicas` members, and then adds and removes members."""
 
     def __init__(self, seed: int, replicas: int, faults: Faults, churn: Churn, make: Callable[..., Node]) -> None:
         self.churn: Churn | None = churn
         self.vanished: set[CoordinatorId] = set()
-        self.judged = False  # the calm phase required a leader
+        self.checked_liveness = False  # whether the fault-free phase required a leader
         super().__init__(seed, replicas, faults, make)
 
     def run(self) -> None:
         assert self.churn is not None
-        self._repeat(self.churn.changes, self._operate_somewhere)
+        self._repeat(self.churn.changes, self._operate_on_leaders)
         if self.churn.vanishes:
-            self._repeat(self.churn.vanishes, self._vanish_somewhere)
+            self._repeat(self.churn.vanishes, self._vanish_random_host)
         super().run()
 
-    def calm_down(self) -> None:
+    def stop_faults(self) -> None:
         self.churn = None
-        super().calm_down()
+        super().stop_faults()
 
     def check_agreement(self) -> None:
         if not self._can_recover():
             return
-        self.judged = True
+        self.checked_liveness = True
         before = self._leaderships()
         super().check_agreement()
         self.advance(1.0)
@@ -87,7 +87,7 @@ class ChangingCluster(RaftCluster):
     def tally(self) -> Counter[str]:
         tally = super().tally()
         founders_left = self.history.configuration.members.intersection(self.founders)
-        tally.update({"changes": self.history.changes, "runs that had to recover": int(self.judged)})
+        tally.update({"changes": self.history.changes, "runs that had to recover": int(self.checked_liveness)})
         tally.update({"runs that outlived their founders": int(self.history.changes > 0 and not founders_left)})
         return tally
 
@@ -133,7 +133,7 @@ class ChangingCluster(RaftCluster):
 
     # ---- the operator ------------------------------------------------------------------------------------------------
 
-    def _operate_somewhere(self) -> None:
+    def _operate_on_leaders(self) -> None:
         for me in self.ids:
             self._operate(me)
 
@@ -142,7 +142,7 @@ class ChangingCluster(RaftCluster):
         process = self.processes[me]
         if self.churn is None or process.node is None or process.node.role is not Role.LEADER:
             return
-        self._happen(me, process.life, self._draw_request(process.node, self.churn))
+        self._dispatch(me, process.incarnation, self._draw_request(process.node, self.churn))
         self._maybe_operate_soon(me)
 
     def _maybe_operate_soon(self, me: CoordinatorId) -> None:
@@ -178,7 +178,7 @@ class ChangingCluster(RaftCluster):
                 self._vanish(me)
         return self.ids[-1]
 
-    # ---- the nemesis -------------------------------------------------------------------------------------------------
+    # ---- fault injection ---------------------------------------------------------------------------------------------
 
     def _crashes(self, process: Process, effect: Effect) -> bool:
         if self.churn is not None and _carries_configuration(effect):
@@ -189,7 +189,7 @@ class ChangingCluster(RaftCluster):
                 return True
         return super()._crashes(process, effect)
 
-    def _vanish_somewhere(self) -> None:
+    def _vanish_random_host(self) -> None:
         """Let a member's host vanish, unless that would make it impossible to elect a leader."""
         me = self.draw.choice(self.expected)
         if self.churn is not None and self._can_recover(without={me}):

@@ -1,38 +1,41 @@
-"""The `table` fixture: a few Raft nodes whose messages, disk writes and clocks the test controls."""
+"""The `make_cluster` fixture: a few Raft nodes whose messages, disk writes and clocks the test controls."""
 
 from collections.abc import Callable
 
 import pytest
 
 from orch_consensus_raft.events import Effect, Event, PeerConnected, PeerReset, Persist, Persisted, Received, Send, Tick
-from orch_consensus_raft.messages import DiskId, Message, Saved
+from orch_consensus_raft.messages import DiskId, Message, PersistentState
 from orch_consensus_raft.node import Node, Role
 from orch_core.contracts.ids import CoordinatorId
 from simulation import Disk, History
 
-Letter = tuple[CoordinatorId, CoordinatorId, Message]
+Envelope = tuple[CoordinatorId, CoordinatorId, Message]
 
 
-class Table:
-    """A hand-driven cluster. Disks answer at once or never, and messages wait in `wire` until :meth:`deliver`."""
+class ManualCluster:
+    """A cluster that a test drives step by step.
 
-    def __init__(self, count: int, make: Callable[..., Node] = Node, *, begun: bool = True) -> None:
-        """Create `count` nodes. With `begun` they already share a configuration; otherwise they must bootstrap."""
+    Disk writes complete at once or never, and messages wait in `wire` until :meth:`deliver` is called.
+    """
+
+    def __init__(self, count: int, make: Callable[..., Node] = Node, *, bootstrapped: bool = True) -> None:
+        """Create `count` nodes, which already share a configuration if `bootstrapped` is true."""
         self.ids = self.founders = tuple(CoordinatorId(f"c{number}") for number in range(count))
-        self.make, self.now, self.disks_answer = make, 100.0, True
-        self.disks = {me: Disk() if begun else Disk(DiskId(f"{me}'s first")) for me in self.ids}
+        self.make, self.now, self.disks_respond = make, 100.0, True
+        self.disks = {me: Disk() if bootstrapped else Disk(DiskId(f"{me}'s first")) for me in self.ids}
         self._all_disks = {me: [disk] for me, disk in self.disks.items()}
         self.history = History(self._all_disks)
         self.nodes: dict[CoordinatorId, Node] = {}
-        self.wire: list[Letter] = []
-        self.news: list[tuple[CoordinatorId, Effect]] = []
+        self.wire: list[Envelope] = []
+        self.outputs: list[tuple[CoordinatorId, Effect]] = []
         for me in self.ids:
             self.restart(me)
 
     def __getitem__(self, number: int) -> Node:
         return self.nodes[self.ids[number]]
 
-    def restart(self, me: CoordinatorId, saved: Saved | None = None) -> Node:
+    def restart(self, me: CoordinatorId, saved: PersistentState | None = None) -> Node:
         saved = saved or self.disks[me].read()
         joins = me not in self.founders
         peers = (me,) if joins else self.founders
@@ -57,7 +60,7 @@ class Table:
             self.feed(other, PeerReset(me))
         return self.restart(me)
 
-    def meet(self, *among: int) -> None:
+    def connect(self, *among: int) -> None:
         """Connect the given replicas to each other, and deliver their messages for a while."""
         for number in among:
             for other in set(among) - {number}:
@@ -79,7 +82,7 @@ class Table:
             match effect:
                 case Send():
                     self.wire.append((node.id, effect.peer, effect.message))
-                case Persist() if self.disks_answer:
+                case Persist() if self.disks_respond:
                     self.history.record(node, effect)
                     self.disks[node.id].write(effect)
                     self.wire += [(node.id, send.peer, send.message) for send in effect.then]
@@ -87,7 +90,7 @@ class Table:
                 case Persist():
                     pass
                 case _:
-                    self.news.append((node.id, effect))
+                    self.outputs.append((node.id, effect))
                     if hasattr(effect, "snapshot"):
                         self.history.apply(node, effect.snapshot)
         return effects
@@ -119,5 +122,5 @@ class Table:
 
 
 @pytest.fixture
-def table() -> type[Table]:
-    return Table
+def make_cluster() -> type[ManualCluster]:
+    return ManualCluster

@@ -10,7 +10,7 @@ class ChangesTwoAtOnce(Node):
     """A mutant that starts a change before the previous one is committed (thesis 4.1)."""
 
     def _may_change(self) -> bool:
-        return self._leads
+        return self._accepts_proposals
 
 
 class ChangesBeforeItsFirstCommit(Node):
@@ -27,8 +27,8 @@ class CountsVotesOfLearners(Node):
         request = VoteRequest(term, self.log.last_index, self.log.last_term, pre, self.log.configuration.group)
         return [Send(peer, request) for peer in self.peers]
 
-    def _is_named(self, peer: CoordinatorId) -> bool:
-        return super()._is_named(peer) or (self.leader is None and peer in self.log.configuration.learners)
+    def _has_voting_disk(self, peer: CoordinatorId) -> bool:
+        return super()._has_voting_disk(peer) or (self.leader is None and peer in self.log.configuration.learners)
 
 
 class CountsLearnersForCommits(Node):
@@ -37,9 +37,9 @@ class CountsLearnersForCommits(Node):
     def _gets_entries(self, peer: CoordinatorId) -> bool:
         return True
 
-    def _counted(self):
+    def _voter_progress(self):
         learners = (self._progress[peer] for peer in sorted(self.log.configuration.learners))
-        return iter([*super()._counted(), *learners])
+        return iter([*super()._voter_progress(), *learners])
 
 
 class CampaignsAsLearner(Node):
@@ -89,7 +89,7 @@ class AdoptsTermsOfRemovedReplicas(Node):
 
     def _receive(self, sender: CoordinatorId, disk: DiskId, message: Message) -> None:
         if isinstance(message, AppendReply) and message.term > self.term:
-            self._enter(message.term, "a higher term")
+            self._enter_term(message.term, "a higher term")
         super()._receive(sender, disk, message)
 
 

@@ -1,15 +1,15 @@
-"""Replicas in virtual time, on disks and a network that fail by a seed.
+"""A simulation of Raft replicas in virtual time, with disk and network faults that a seed determines.
 
 A replica crashes **at effect boundaries**: before and after each Persist, and before and after each Send that follows
 one. (Crashes at random times almost never hit the gap between a reply and the sync that it relies on.) The network
 loses, delays, doubles and reorders, is cut in one or both directions, and resets connections; processes stall. Every
 rate is drawn per seed and many are zero: runs in which everything fails at once find less than runs that have a theme.
 
-Disks are lost, too. With `Faults.wipes` one at a time, and an operator has the replica replaced. With `Faults.losses`
-all but one of them, at any time: then only safety is asked for.
+Disks are lost, too. With `Faults.wipes`, one disk is lost at a time, and an operator replaces it. With `Faults.losses`,
+all disks but one can be lost at any time, and only safety is checked.
 
-After each event the invariants of `node` are checked against a history that no replica sees. A run ends with a calm
-phase in which the replicas must agree on one leader and commit. `changing_groups` adds membership changes.
+After each event the invariants of `node` are checked against a history that no replica sees. A run ends with a
+fault-free phase in which the replicas must agree on one leader and commit. `changing_groups` adds membership changes.
 
 ``python plugins/consensus_raft/tests/simulation.py --seeds 10000`` runs many and prints how fast.
 """
@@ -44,14 +44,14 @@ from orch_consensus_raft.events import (
     Tick,
 )
 from orch_consensus_raft.messages import (
-    NOTHING,
-    UNNAMED,
+    EMPTY_SNAPSHOT,
+    LEGACY_DISK,
     Configuration,
     DiskId,
     Entry,
     HardState,
     Message,
-    Saved,
+    PersistentState,
     Snapshot,
     decode,
     encode,
@@ -60,9 +60,9 @@ from orch_consensus_raft.node import Node, Role
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.ids import CoordinatorId, Term
 
-FAULTY_S, CALM_S = 5.0, 4.0
+FAULTY_S, FAULT_FREE_S = 5.0, 4.0
 OPERATOR_RATE = 2.0  # checks per second
-EVENTS_LIMIT = 400_000  # of one run; the busiest sound runs have a quarter of it
+EVENTS_LIMIT = 400_000  # events per run; the busiest correct runs need a quarter of this limit
 
 
 class InvariantBroken(AssertionError):
@@ -71,7 +71,7 @@ class InvariantBroken(AssertionError):
 
 @dataclass(frozen=True, slots=True)
 class Faults:
-    """Probabilities per message or boundary, rates per second, durations in seconds."""
+    """The faults of a simulation: probabilities per message or effect, rates per second, and durations in seconds."""
 
     loss: float = 0.0
     duplicate: float = 0.0
@@ -123,9 +123,9 @@ LOSSES = Faults(crash=0.005, cuts=2.0, late=0.1, losses=2.0)
 class Disk:
     """A simulated disk with the state that survives a replica's crash."""
 
-    def __init__(self, name: DiskId = UNNAMED) -> None:
+    def __init__(self, name: DiskId = LEGACY_DISK) -> None:
         self.name = name
-        self.state, self.snapshot, self.entries = HardState(), NOTHING, list[Entry]()
+        self.state, self.snapshot, self.entries = HardState(), EMPTY_SNAPSHOT, list[Entry]()
 
     def write(self, persist: Persist) -> None:
         if not persist.writes:
@@ -136,8 +136,8 @@ class Disk:
         if persist.entries:
             self.entries[persist.first - self.snapshot.index - 1 :] = persist.entries
 
-    def read(self) -> Saved:
-        return Saved(self.state, self.snapshot, tuple(self.entries), self.name)
+    def read(self) -> PersistentState:
+        return PersistentState(self.state, self.snapshot, tuple(self.entries), self.name)
 
     def holds(self, index: int, term: Term) -> bool:
         at = index - self.snapshot.index - 1
@@ -147,13 +147,13 @@ class Disk:
 class Process:
     """A replica process that can crash.
 
-    `life` counts its crashes, so that events for an earlier process are ignored.
+    `incarnation` counts its crashes, so that events for an earlier process are ignored.
     """
 
     def __init__(self, me: CoordinatorId) -> None:
         self.id, self.disk = me, Disk(DiskId(f"{me} 0"))
         self.node: Node | None = None
-        self.life = self.timer = 0
+        self.incarnation = self.timer = 0
         self.pending: list[Persist] = []
         self.stalled_until = 0.0
         self.leads: Term | None = None
@@ -171,7 +171,7 @@ class History:
         self._documents: dict[int, Committed | None] = {0: None}
         self._configurations = dict[int, Configuration | None]()
         self.configuration = Configuration()  # the newest that is committed
-        self._commits: list[tuple[Term, int]] = []  # in which term what was committed
+        self._commits: list[tuple[Term, int]] = []  # (term, index) of each commit
         self.changes = 0  # committed changes of the voters or learners
         self.ever_members: set[CoordinatorId] = set()  # in any entry, committed or not
         self.removed: dict[CoordinatorId, Term] = {}  # in which term the removal was committed
@@ -267,20 +267,20 @@ class RaftCluster:
         self.processes = {me: Process(me) for me in self.ids}
         self.disks = {me: [process.disk] for me, process in self.processes.items()}
         self.history = History(self.disks)
-        self._blocked: dict[tuple[CoordinatorId, CoordinatorId], float] = {}  # until when
+        self._blocked: dict[tuple[CoordinatorId, CoordinatorId], float] = {}  # when each blocked link heals
         for me in self.ids:
             self.start(me)
 
     # ---- driving -----------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Run the phase with faults, and then the calm phase."""
+        """Run the phase with faults, and then the fault-free phase."""
         for rate, act in (
-            (self.faults.proposals, self._propose_somewhere),
+            (self.faults.proposals, self._propose_on_leaders),
             (self.faults.cuts, self._cut),
-            (self.faults.resets, self._reset_somewhere),
+            (self.faults.resets, self._reset_random_link),
             (self.faults.stalls, self._stall),
-            (self.faults.resigns, self._resign_somewhere),
+            (self.faults.resigns, self._resign_leaders),
             (self.faults.wipes, self._wipe),
             (self.faults.losses, self._lose_a_disk),
             (OPERATOR_RATE, self._replace_lost),
@@ -289,8 +289,8 @@ class RaftCluster:
                 self._repeat(rate, act)
         self.advance(FAULTY_S)
         recovers = not self.faults.losses
-        self.calm_down()
-        self.advance(CALM_S)
+        self.stop_faults()
+        self.advance(FAULT_FREE_S)
         if recovers:
             self.check_agreement()
 
@@ -311,11 +311,11 @@ class RaftCluster:
         self._order += 1
         heapq.heappush(self._queue, (when, self._order, act))
 
-    def calm_down(self) -> None:
+    def stop_faults(self) -> None:
         """Stop injecting faults, heal the network and restart all crashed replicas."""
         self.faults = Faults(proposals=0.0)
         self._blocked.clear()
-        for check in range(round(CALM_S * OPERATOR_RATE)):  # at random times, the operator might not check at all
+        for check in range(round(FAULT_FREE_S * OPERATOR_RATE)):  # at random times, the operator might not check at all
             self.at(check / OPERATOR_RATE, self._replace_lost)
         for process in self.processes.values():
             if process.node is None:
@@ -329,7 +329,7 @@ class RaftCluster:
         before = self.history.newest
         self.propose(leaders[0].id)
         self.advance(0.5)
-        if not self.is_whole:
+        if not self.has_all_disks:
             raise InvariantBroken(f"a lost disk was not replaced: the replicas are {self.history.configuration}")
         behind = [me for me in self.expected if self.node(me).log.base.index <= before]
         if behind:
@@ -355,7 +355,7 @@ class RaftCluster:
         process = self.processes[me]
         if process.node is not None:
             return
-        process.life += 1
+        process.incarnation += 1
         peers, saved = self._peers_of(me), process.disk.read()
         process.node = self._make(me, peers, saved, self.now, random=self.draw.random, joins=self._joins(me))
         process.stalled_until = 0.0
@@ -373,7 +373,7 @@ class RaftCluster:
         self.start(process.id)
 
     def _joins(self, me: CoordinatorId) -> bool:
-        """Return whether `me` starts without founding. A sole founder does after a commit or a lost disk."""
+        """Return whether replica `me` skips the bootstrap. A sole founder skips it after a commit or a lost disk."""
         has_founded = self.history.newest > 0 or len(self.disks[me]) > 1
         return me not in self.founders or (len(self.founders) == 1 and has_founded)
 
@@ -393,7 +393,7 @@ class RaftCluster:
             process.disk.write(persist)
         process.node, process.leads = None, None
         process.pending, process.accepted = [], {}
-        process.life += 1
+        process.incarnation += 1
         for peer in self.ids:
             if peer != me and self.draw.random() < resets:  # otherwise the peer notices only by a timeout
                 self.post(peer, PeerReset(me), self._delay())
@@ -406,7 +406,7 @@ class RaftCluster:
         self.processes[me].disk = disks[-1]
 
     @property
-    def is_whole(self) -> bool:
+    def has_all_disks(self) -> bool:
         """Whether the committed configuration lists the current disk of every voter that is expected to run."""
         return not self._lost()
 
@@ -419,25 +419,25 @@ class RaftCluster:
         """Ask every current leader to replace the disk of `me`, as an operator would."""
         for leader, process in self.processes.items():
             if process.leads is not None:
-                self._happen(leader, process.life, Replace(process.leads, me))
+                self._dispatch(leader, process.incarnation, Replace(process.leads, me))
 
     def post(self, me: CoordinatorId, event: Event, delay_s: float) -> None:
         """Schedule `event` for the current process of replica `me`."""
-        life = self.processes[me].life
-        self.at(delay_s, lambda: self._happen(me, life, event))
+        incarnation = self.processes[me].incarnation
+        self.at(delay_s, lambda: self._dispatch(me, incarnation, event))
 
     def propose(self, me: CoordinatorId) -> None:
         process = self.processes[me]
         if process.leads is not None:
             self._written += 1
-            self._happen(me, process.life, Proposal(process.leads, f"document {self._written}".encode()))
+            self._dispatch(me, process.incarnation, Proposal(process.leads, f"document {self._written}".encode()))
 
-    def _happen(self, me: CoordinatorId, life: int, event: Event) -> None:
+    def _dispatch(self, me: CoordinatorId, incarnation: int, event: Event) -> None:
         process = self.processes[me]
-        if process.node is None or process.life != life:
+        if process.node is None or process.incarnation != incarnation:
             return
         if process.stalled_until > self.now:
-            self._at_time(process.stalled_until, lambda: self._happen(me, life, event))
+            self._at_time(process.stalled_until, lambda: self._dispatch(me, incarnation, event))
             return
         node = process.node
         led, term = node.role is Role.LEADER, node.term
@@ -457,13 +457,13 @@ class RaftCluster:
         if process.node is None:
             return
         process.timer += 1
-        timer, life = process.timer, process.life
+        timer, incarnation = process.timer, process.incarnation
 
-        def ring() -> None:
+        def fire() -> None:
             if process.timer == timer:
-                self._happen(process.id, life, Tick())
+                self._dispatch(process.id, incarnation, Tick())
 
-        self.at(max(0.0, process.node.deadline - self.now), ring)
+        self.at(max(0.0, process.node.deadline - self.now), fire)
 
     # ---- effects -----------------------------------------------------------------------------------------------------
 
@@ -504,22 +504,22 @@ class RaftCluster:
 
     def _begin_persist(self, process: Process, persist: Persist) -> None:
         process.pending.append(persist)
-        life = process.life
-        self.at(self._disk_delay(), lambda: self._disk_done(process, life))
+        incarnation = process.incarnation
+        self.at(self._disk_delay(), lambda: self._disk_done(process, incarnation))
 
-    def _disk_done(self, process: Process, life: int) -> None:
+    def _disk_done(self, process: Process, incarnation: int) -> None:
         """Complete the oldest pending Persist of a process."""
-        if process.life != life or not process.pending:
+        if process.incarnation != incarnation or not process.pending:
             return
         if process.stalled_until > self.now:
-            self._at_time(process.stalled_until, lambda: self._disk_done(process, life))
+            self._at_time(process.stalled_until, lambda: self._disk_done(process, incarnation))
             return
         persist = process.pending.pop(0)
         process.disk.write(persist)
         if self._crashes(process, persist):
             return
         self._perform(process, persist.then)
-        self._happen(process.id, life, Persisted(persist.sequence))
+        self._dispatch(process.id, incarnation, Persisted(persist.sequence))
 
     # ---- network -----------------------------------------------------------------------------------------------------
 
@@ -531,7 +531,7 @@ class RaftCluster:
         copies = 2 if self.draw.random() < self.faults.duplicate else 1
         received = Received(sender, message, self.processes[sender].disk.name)
         for _ in range(copies):
-            self.at(self._delay(), lambda: self._happen(receiver, self.processes[receiver].life, received))
+            self.at(self._delay(), lambda: self._dispatch(receiver, self.processes[receiver].incarnation, received))
 
     def _delay(self) -> float:
         late = self.draw.uniform(0, 0.5) if self.draw.random() < self.faults.late else 0.0
@@ -540,7 +540,7 @@ class RaftCluster:
     def _disk_delay(self) -> float:
         return self.draw.uniform(0.0001, self.faults.disk_s)
 
-    # ---- the nemesis -------------------------------------------------------------------------------------------------
+    # ---- fault injection ---------------------------------------------------------------------------------------------
 
     def _repeat(self, rate: float, act: Callable[[], None]) -> None:
         def again() -> None:
@@ -549,7 +549,7 @@ class RaftCluster:
 
         self.at(self.draw.expovariate(rate), again)
 
-    def _propose_somewhere(self) -> None:
+    def _propose_on_leaders(self) -> None:
         for me in self.ids if self.faults.proposals else ():
             self.propose(me)
 
@@ -567,7 +567,7 @@ class RaftCluster:
                 if both_ways:
                     self._blocked[b, a] = until
 
-    def _reset_somewhere(self) -> None:
+    def _reset_random_link(self) -> None:
         if self.faults.resets and len(self.expected) > 1:
             a, b = self.draw.sample(self.expected, 2)
             self.post(a, PeerReset(b), self._delay())
@@ -579,7 +579,7 @@ class RaftCluster:
 
     def _wipe(self) -> None:
         """Wipe a random disk, unless an earlier one is not replaced yet and a quorum could be lost."""
-        if self.faults.wipes and len(self.history.configuration.voters) > 2 and self.is_whole:
+        if self.faults.wipes and len(self.history.configuration.voters) > 2 and self.has_all_disks:
             self._wipe_and_start(self.draw.choice(self.expected))
 
     def _lose_a_disk(self) -> None:
@@ -597,10 +597,10 @@ class RaftCluster:
         if lost or (self.faults.resigns and not self.faults.wipes):
             self.replace(self.draw.choice(lost or self.expected))
 
-    def _resign_somewhere(self) -> None:
+    def _resign_leaders(self) -> None:
         for me, process in self.processes.items() if self.faults.resigns else ():
             if process.leads is not None:
-                self._happen(me, process.life, Resign(process.leads))
+                self._dispatch(me, process.incarnation, Resign(process.leads))
 
 
 def run_seed(

@@ -19,7 +19,7 @@ UNSAFE, STUCK = "Safety|Completeness|after its removal|durable on", "0 replicas 
 
 
 @pytest.mark.slow
-def test_the_invariants_hold_while_the_group_changes_and_calm_brings_agreement() -> None:
+def test_the_invariants_hold_while_the_group_changes_and_it_recovers_after_the_faults() -> None:
     totals = sum((run_seed(seed).tally() for seed in range(SEEDS)), Counter())
     assert totals["changes"] > 5 * SEEDS
     assert totals["runs that had to recover"] > 0.7 * SEEDS
@@ -49,7 +49,7 @@ def test_a_seed_gives_the_same_run_again() -> None:
     ],
 )
 def test_a_broken_rule_is_caught(mutant: type[Node], violation: str, likely: int) -> None:
-    """The seed `likely` is tried first, which saves time and decides nothing."""
+    """The seed `likely` is tried first only to save time."""
     with pytest.raises(InvariantBroken, match=violation):
         for seed in (likely, *range(MUTANT_SEEDS)):
             run_seed(seed, mutant)

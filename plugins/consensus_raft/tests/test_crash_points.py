@@ -12,7 +12,7 @@ from orch_consensus_raft.events import AddLearner, Effect, Persist, Promote, Rem
 from orch_consensus_raft.node import Node
 from simulation import Faults, Process
 
-STEP_S, PATIENCE_STEPS = 0.02, 500
+STEP_S, MAX_STEPS = 0.02, 500
 
 
 class CrashesOnce(ChangingCluster):
@@ -26,7 +26,7 @@ class CrashesOnce(ChangingCluster):
 
     def end_with(self, survivor: str) -> None:
         """Add and promote c1, and then remove the voter that is not `survivor`, with a proposal before each request."""
-        for _ in range(PATIENCE_STEPS):
+        for _ in range(MAX_STEPS):
             if self.history.changes == 3:
                 return
             for me, process in self.processes.items():
@@ -66,5 +66,5 @@ def test_a_group_grows_and_shrinks_whenever_it_crashes(survivor: str, both: bool
         cluster.advance(1.0)
         assert list(cluster.history.configuration.members) == [survivor]
         cluster.check_agreement()
-        assert cluster.judged
+        assert cluster.checked_liveness
     assert point > 50

@@ -74,7 +74,7 @@ def test_damaged_bytes_are_malformed_or_another_message(which: int, data: st.Dat
         Append(Term(3), 7, Term(2), (), 7, True, Snapshot(7, Term(2), Committed(b"", Term(2), 8))),
     ],
 )
-def test_what_contradicts_itself_is_malformed(append: Append) -> None:
+def test_an_inconsistent_append_is_malformed(append: Append) -> None:
     with pytest.raises(MalformedMessage):
         decode(encode(append))
 

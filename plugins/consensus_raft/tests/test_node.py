@@ -29,7 +29,7 @@ from orch_consensus_raft.messages import (
     Entry,
     HardState,
     Message,
-    Saved,
+    PersistentState,
     Snapshot,
     VoteReply,
     VoteRequest,
@@ -52,7 +52,7 @@ def follower(
     entries: tuple[Entry, ...] = (),
     commit: int = 0,
 ) -> Node:
-    saved = Saved(HardState(Term(term), vote, commit), entries=entries)
+    saved = PersistentState(HardState(Term(term), vote, commit), entries=entries)
     return Node(me, peers, saved, 0.0, random=lambda: 0.0)
 
 
@@ -151,8 +151,8 @@ def test_5_2_the_same_vote_twice_is_one_vote() -> None:
     assert node.role is Role.PRECANDIDATE
 
 
-def test_5_2_a_leader_speaks_at_once_and_at_every_heartbeat(table: Callable) -> None:
-    three = table(3)
+def test_5_2_a_leader_sends_appends_at_once_and_at_every_heartbeat(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     assert three[0].role is Role.LEADER
     three.wait(0, HEARTBEAT_S)
@@ -206,7 +206,7 @@ def test_5_3_a_late_message_does_not_shorten_the_log() -> None:
     assert sends(effects) == [AppendReply(Term(1), True, 1)]
 
 
-def test_5_3_a_follower_commits_only_what_it_knows_to_be_the_leaders() -> None:
+def test_5_3_a_follower_commits_only_entries_known_to_match_the_leaders_log() -> None:
     node = follower(term=3, entries=entries(1, 2, 2))
     node.handle(Received(A, Append(Term(3), 1, Term(1), (), 3, True)), 0.01)
     assert node.log.base.index == 1
@@ -224,7 +224,7 @@ def test_5_3_an_acknowledgement_waits_for_an_earlier_sync_of_the_same_entries() 
     assert persisted(first).sequence < persisted(again).sequence
 
 
-def test_a_heartbeat_is_answered_while_the_disk_works_with_what_is_durable() -> None:
+def test_a_heartbeat_during_a_write_is_answered_with_the_durable_index() -> None:
     node = follower()
     first = node.handle(Received(A, Append(Term(1), 0, Term(0), entries(1), 0, True)), 0.01)
     node.handle(Persisted(persisted(first).sequence), 0.02)
@@ -234,17 +234,17 @@ def test_a_heartbeat_is_answered_while_the_disk_works_with_what_is_durable() -> 
     assert persisted(effects).then == (Send(A, AppendReply(Term(1), True, 2)),)
 
 
-def test_a_term_that_is_not_durable_is_not_spoken_of() -> None:
+def test_no_message_is_sent_in_a_term_that_is_not_durable_yet() -> None:
     node = follower(term=1)
     node.handle(Received(A, heartbeat(term=2)), 0.01)
     assert not [effect for effect in node.handle(Received(A, heartbeat(term=2)), 0.02) if isinstance(effect, Send)]
 
 
-def test_a_leader_of_followers_with_slow_disks_leads_on(table: Callable) -> None:
-    """The disks of one host are one disk, and a second is what a busy one may take."""
-    three = table(3)
+def test_a_leader_stays_leader_while_its_followers_disks_are_slow(make_cluster: Callable) -> None:
+    """Replicas on one host share a disk, and a write to a busy disk can take a second."""
+    three = make_cluster(3)
     three.elect(0, 1, 2)
-    three.disks_answer = False
+    three.disks_respond = False
     three.feed(0, Proposal(three[0].term, b"slow"))
     for _ in range(20):
         three.deliver()
@@ -253,16 +253,16 @@ def test_a_leader_of_followers_with_slow_disks_leads_on(table: Callable) -> None
     assert three[0].log.base.index < three[0].log.last_index  # nothing is committed that is not durable
 
 
-def test_5_3_the_leader_sends_while_its_own_disk_works(table: Callable) -> None:
-    three = table(3)
+def test_5_3_the_leader_sends_entries_while_it_is_still_writing_them(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     effects = three[0].handle(Proposal(three[0].term, b"new"), three.now)
     kinds = [type(effect) for effect in effects]
     assert kinds == [Send, Send, Persist, Accept]
 
 
-def test_5_3_a_refused_leader_goes_back_and_then_on(table: Callable) -> None:
-    three = table(3)
+def test_5_3_a_leader_resends_earlier_entries_after_a_rejection(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     for number in range(3):
         three.feed(0, Proposal(three[0].term, b"%d" % number))
@@ -274,8 +274,8 @@ def test_5_3_a_refused_leader_goes_back_and_then_on(table: Callable) -> None:
     assert three[2].log.base.document == Committed(b"2", three[0].term, 4)
 
 
-def test_5_3_refusals_of_appends_under_way_bring_one_correction(table: Callable) -> None:
-    three = table(3)
+def test_5_3_duplicate_rejections_cause_one_resend(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(0, Proposal(three[0].term, b"lost"))
     three.deliver(0, 1)
@@ -307,8 +307,8 @@ def test_5_4_1_a_term_is_entered_even_if_the_vote_is_refused() -> None:
 class WithoutFirstEntry(Node):
     """The paper's figure 8 has leaders that begin their term without an entry of their own."""
 
-    def _first_entry(self) -> int:
-        self._leads = True
+    def _append_first_entry(self) -> int:
+        self._accepts_proposals = True
         self._broadcast()
         return self.log.last_index
 
@@ -318,9 +318,9 @@ class CommitsOlderTerms(WithoutFirstEntry):
         return True
 
 
-def figure_8(table: Callable, make: Callable[..., Node]) -> Node:
+def figure_8(make_cluster: Callable, make: Callable[..., Node]) -> Node:
     """Steps a to d of figure 8; returns S1 (here c0) as it was at step c."""
-    five = table(5, make)
+    five = make_cluster(5, make)
     five.elect(0, 1, 2, 3, 4)
     old = five[0].term
     five.wire.clear()
@@ -334,7 +334,7 @@ def figure_8(table: Callable, make: Callable[..., Node]) -> Node:
     five.wire.clear()
     five.restart(E)  # c: S5 crashes; S1 leads again and brings its old entry to a majority
     five.restart(A)
-    five.elect(0, 1, 2, only=(VoteRequest, VoteReply))  # meets the term that it missed
+    five.elect(0, 1, 2, only=(VoteRequest, VoteReply))  # S1 learns of the term that it missed
     five.elect(0, 1, 2, only=(VoteRequest, VoteReply))
     at_c = five[0]
     assert at_c.role is Role.LEADER
@@ -347,18 +347,18 @@ def figure_8(table: Callable, make: Callable[..., Node]) -> Node:
     return at_c
 
 
-def test_5_4_2_figure_8_entries_of_older_terms_are_not_committed_by_counting(table: Callable) -> None:
-    at_c = figure_8(table, WithoutFirstEntry)
+def test_5_4_2_figure_8_entries_of_older_terms_are_not_committed_by_counting(make_cluster: Callable) -> None:
+    at_c = figure_8(make_cluster, WithoutFirstEntry)
     assert at_c.log.base.index == 0
 
 
-def test_5_4_2_figure_8_a_leader_that_counts_older_entries_loses_a_commit(table: Callable) -> None:
+def test_5_4_2_figure_8_a_leader_that_counts_older_entries_loses_a_commit(make_cluster: Callable) -> None:
     with pytest.raises(InvariantBroken, match=r"Safety|Completeness"):
-        figure_8(table, CommitsOlderTerms)
+        figure_8(make_cluster, CommitsOlderTerms)
 
 
-def test_5_4_2_figure_8_a_first_entry_of_the_own_term_commits_the_older_ones(table: Callable) -> None:
-    at_c = figure_8(table, Node)
+def test_5_4_2_figure_8_a_first_entry_of_the_own_term_commits_the_older_ones(make_cluster: Callable) -> None:
+    at_c = figure_8(make_cluster, Node)
     assert at_c.log.base.document is not None
     assert at_c.log.base.document.document == b"of term 2"
 
@@ -366,7 +366,7 @@ def test_5_4_2_figure_8_a_first_entry_of_the_own_term_commits_the_older_ones(tab
 # ---- 6, 7, 8 ---------------------------------------------------------------------------------------------------------
 
 
-def test_6_a_replica_that_hears_a_leader_refuses_votes_and_keeps_its_term() -> None:
+def test_6_a_replica_with_an_active_leader_refuses_votes_and_keeps_its_term() -> None:
     node = follower()
     node.handle(Received(A, heartbeat()), 0.0)
     for pre in (True, False):
@@ -375,8 +375,8 @@ def test_6_a_replica_that_hears_a_leader_refuses_votes_and_keeps_its_term() -> N
     assert node.term == 1
 
 
-def test_7_a_follower_behind_the_snapshot_gets_it_with_the_entries_behind_it(table: Callable) -> None:
-    three = table(3)
+def test_7_a_follower_that_lacks_compacted_entries_receives_the_snapshot(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1)
     for number in range(20):
         three.feed(0, Proposal(three[0].term, b"%d" % number))
@@ -404,8 +404,8 @@ def test_7_a_snapshot_replaces_a_tail_that_does_not_belong_to_it() -> None:
     assert Apply(snapshot) in effects
 
 
-def test_7_the_log_holds_nothing_but_the_snapshot_and_what_is_not_committed(table: Callable) -> None:
-    three = table(3)
+def test_7_the_log_holds_nothing_but_the_snapshot_and_what_is_not_committed(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     for number in range(100):
         three.feed(0, Proposal(three[0].term, b"%d" % number))
@@ -414,34 +414,34 @@ def test_7_the_log_holds_nothing_but_the_snapshot_and_what_is_not_committed(tabl
     assert [len(node.log.tail) for node in three.nodes.values()] == [0, 0, 0]
 
 
-def test_8_a_leader_may_write_when_the_first_entry_of_its_term_is_committed(table: Callable) -> None:
-    three = table(3)
+def test_8_a_leader_may_write_when_the_first_entry_of_its_term_is_committed(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, only=(VoteRequest, VoteReply))
     leader = three[0]
     assert leader.role is Role.LEADER
     assert Refuse(f"this replica does not lead term {leader.term}") in three.feed(0, Proposal(leader.term, b"early"))
     three.wait(0, HEARTBEAT_S)
     three.deliver(0, 1)
-    assert (A, Lead(leader.term, None)) in three.news
+    assert (A, Lead(leader.term, None)) in three.outputs
     assert Accept(2) in three.feed(0, Proposal(leader.term, b"now"))
 
 
-def test_8_a_new_leader_knows_the_newest_document(table: Callable) -> None:
-    three = table(3)
+def test_8_a_new_leader_knows_the_newest_document(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(0, Proposal(three[0].term, b"kept"))
     three.deliver()
-    document, three.news = three[0].log.base.document, []
+    document, three.outputs = three[0].log.base.document, []
     three.feed(1, PeerReset(A))
     three.feed(2, PeerReset(A))
     three.deliver(1, 2)
-    assert (B, Lead(three[1].term, document)) in three.news
+    assert (B, Lead(three[1].term, document)) in three.outputs
 
 
 # ---- thesis 6.2, 9.6 and the reset -----------------------------------------------------------------------------------
 
 
-def test_thesis_9_6_a_rehearsal_changes_no_term_on_either_side() -> None:
+def test_thesis_9_6_a_pre_vote_changes_no_term_on_either_side() -> None:
     node = follower(A)
     for tenth in range(1, 4):
         effects = node.handle(Tick(), tenth / 10)
@@ -454,8 +454,8 @@ def test_thesis_9_6_a_rehearsal_changes_no_term_on_either_side() -> None:
     assert (voter.term, voter.vote) == (1, None)
 
 
-def test_thesis_9_6_a_replica_that_was_cut_off_does_not_depose_the_leader(table: Callable) -> None:
-    three = table(3)
+def test_thesis_9_6_a_replica_that_was_cut_off_does_not_depose_the_leader(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     term = three[0].term
     three.wait(2, 3.0)
@@ -470,8 +470,8 @@ def test_thesis_9_6_a_replica_that_was_cut_off_does_not_depose_the_leader(table:
     assert (three[0].role, three[0].term, three[2].leader) == (Role.LEADER, term, A)
 
 
-def test_thesis_6_2_a_leader_that_hears_no_majority_steps_down(table: Callable) -> None:
-    five = table(5)
+def test_thesis_6_2_a_leader_without_replies_from_a_majority_steps_down(make_cluster: Callable) -> None:
+    five = make_cluster(5)
     five.elect(0, 1, 2, 3, 4)
     for _ in range(12):
         five.wait(0, HEARTBEAT_S)
@@ -481,19 +481,19 @@ def test_thesis_6_2_a_leader_that_hears_no_majority_steps_down(table: Callable) 
         five.wait(0, HEARTBEAT_S)
         five.deliver(0, 1)
     assert (five[0].role, five[0].leader) == (Role.FOLLOWER, None)
-    assert any(isinstance(effect, StepDown) for _, effect in five.news)
+    assert any(isinstance(effect, StepDown) for _, effect in five.outputs)
 
 
-def test_a_reset_connection_of_the_leader_brings_an_election_at_once_the_second_in_rank_waits(table: Callable) -> None:
-    three = table(3)
+def test_a_reset_of_the_leaders_connection_starts_staggered_pre_votes_at_once(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     assert sends(three[1].handle(PeerReset(A), three.now)) == [VoteRequest(Term(2), 1, Term(1), pre=True)] * 2
     assert sends(three[2].handle(PeerReset(A), three.now)) == []
     assert three[2].deadline == pytest.approx(three.now + 0.015)
 
 
-def test_a_rehearsal_that_comes_before_the_news_of_the_reset_is_answered_again(table: Callable) -> None:
-    three = table(3)
+def test_a_pre_vote_that_arrives_before_the_reset_is_answered_again(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(1, PeerReset(A))
     three.deliver(1, 2)
@@ -503,8 +503,8 @@ def test_a_rehearsal_that_comes_before_the_news_of_the_reset_is_answered_again(t
     assert three[1].role is Role.LEADER
 
 
-def test_of_two_that_rehearse_at_one_time_the_first_in_rank_goes_on(table: Callable) -> None:
-    three = table(3)
+def test_the_lower_id_wins_simultaneous_pre_votes(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(2, PeerReset(A))
     three.wait(2, HEARTBEAT_S)
@@ -515,8 +515,8 @@ def test_of_two_that_rehearse_at_one_time_the_first_in_rank_goes_on(table: Calla
     assert three[1].term == 2
 
 
-def test_who_grants_a_rehearsal_late_holds_its_own_back(table: Callable) -> None:
-    three = table(3)
+def test_a_replica_that_grants_a_deferred_pre_vote_postpones_its_own(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(2, PeerReset(A))
     three.wait(2, HEARTBEAT_S)
@@ -527,16 +527,16 @@ def test_who_grants_a_rehearsal_late_holds_its_own_back(table: Callable) -> None
     assert (three[2].role, three[1].leader) == (Role.LEADER, C)
 
 
-def test_a_reset_connection_of_a_follower_disturbs_nobody(table: Callable) -> None:
-    three = table(3)
+def test_a_reset_connection_of_a_follower_disturbs_nobody(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     assert three[1].handle(PeerReset(C), three.now) == ()
     assert three[0].handle(PeerReset(C), three.now) == ()
     assert (three[1].leader, three[0].role) == (A, Role.LEADER)
 
 
-def test_a_reset_connection_of_a_living_leader_is_mended_by_its_next_word(table: Callable) -> None:
-    three = table(3)
+def test_a_follower_returns_to_a_live_leader_at_the_first_heartbeat_after_a_reset(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.feed(1, PeerReset(A))
     three.deliver()
@@ -545,8 +545,8 @@ def test_a_reset_connection_of_a_living_leader_is_mended_by_its_next_word(table:
     assert (three[0].role, three[1].role, three[1].leader) == (Role.LEADER, Role.FOLLOWER, A)
 
 
-def test_replicas_that_have_just_met_elect_one_without_waiting_for_the_timeout(table: Callable) -> None:
-    three = table(3)
+def test_newly_connected_replicas_elect_a_leader_without_waiting_for_the_timeout(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     for me in range(3):
         for peer in three.ids:
             if peer != three.ids[me]:
@@ -566,44 +566,44 @@ def test_a_follower_that_was_stalled_does_not_campaign_at_once() -> None:
     assert node.leader == A
 
 
-def test_a_leader_that_was_stalled_does_not_depose_itself_but_claims_no_quorum(table: Callable) -> None:
-    three = table(3)
+def test_a_leader_that_was_stalled_does_not_depose_itself_but_claims_no_quorum(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     three.wait(0, HEARTBEAT_S)
     three.deliver()
-    assert three[0].in_touch(three.now)
+    assert three[0].has_quorum(three.now)
     three.now += 60
-    assert not three[0].in_touch(three.now)
+    assert not three[0].has_quorum(three.now)
     three.feed(0, Tick())
     assert three[0].role is Role.LEADER
     three.deliver()
-    assert three[0].in_touch(three.now)
+    assert three[0].has_quorum(three.now)
 
 
 def test_a_follower_of_a_leader_without_quorum_claims_none() -> None:
     node = follower(B, (A, B, C, D, E))
     node.handle(Received(A, heartbeat(quorum=False)), 0.0)
-    assert not node.in_touch(0.0)
+    assert not node.has_quorum(0.0)
     node.handle(Received(A, heartbeat(quorum=True)), 0.01)
-    assert node.in_touch(0.05)
-    assert not node.in_touch(0.4)
+    assert node.has_quorum(0.05)
+    assert not node.has_quorum(0.4)
 
 
 def test_the_deadline_is_never_further_than_the_clock_may_advance() -> None:
-    node = Node(A, (A, B, C), Saved(), 5.0, random=lambda: 0.5, timing=Timing(election_s=20.0))
+    node = Node(A, (A, B, C), PersistentState(), 5.0, random=lambda: 0.5, timing=Timing(election_s=20.0))
     assert node.deadline == pytest.approx(5.1)
 
 
 def test_a_lone_replica_leads_at_once() -> None:
-    node = Node(A, (A,), Saved(), 0.0, random=lambda: 0.5)
+    node = Node(A, (A,), PersistentState(), 0.0, random=lambda: 0.5)
     assert node.deadline == 0.0
     vote = node.handle(Tick(), 0.0)
     first = sync(node, vote, 0.0)
     assert Lead(Term(1), None) in sync(node, first, 0.0)
-    assert node.in_touch(9.0)
+    assert node.has_quorum(9.0)
 
 
-# ---- what comes from outside -----------------------------------------------------------------------------------------
+# ---- invalid messages and requests -----------------------------------------------------------------------------------
 
 
 def test_a_leader_of_another_group_is_dropped() -> None:
@@ -612,15 +612,15 @@ def test_a_leader_of_another_group_is_dropped() -> None:
     assert [type(effect) for effect in effects] == [Drop]
 
 
-def test_a_second_leader_of_a_term_is_dropped(table: Callable) -> None:
-    three = table(3)
+def test_a_second_leader_of_a_term_is_dropped(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     effects = three[0].handle(Received(B, heartbeat(term=three[0].term)), three.now)
     assert any(isinstance(effect, Drop) for effect in effects)
     assert three[0].role is Role.LEADER
 
 
-def test_no_message_makes_a_node_raise(table: Callable) -> None:
+def test_no_message_makes_a_node_raise(make_cluster: Callable) -> None:
     huge = 2**64 - 1
     strange: list[Message] = [
         AppendReply(Term(1), True, huge),
@@ -634,29 +634,29 @@ def test_no_message_makes_a_node_raise(table: Callable) -> None:
     ]
     for role in range(2):
         for message in strange:
-            three = table(3)
+            three = make_cluster(3)
             three.elect(0, 1, 2)
             three[role].handle(Received(C, message), three.now)
             three[role].handle(Received(C, message), three.now + 0.05)
             three[role].handle(Tick(), three.now + 0.1)
 
 
-def test_a_leader_that_cannot_commit_refuses_more_than_so_many_proposals(table: Callable) -> None:
-    three = table(3)
+def test_a_leader_refuses_proposals_beyond_the_limit_of_uncommitted_entries(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     answers = [three[0].handle(Proposal(three[0].term, b"x"), three.now)[-1] for _ in range(TAIL_ENTRIES_LIMIT + 1)]
     assert [type(answer) for answer in answers] == [Accept] * TAIL_ENTRIES_LIMIT + [Refuse]
 
 
-def test_a_proposal_of_another_term_is_refused(table: Callable) -> None:
-    three = table(3)
+def test_a_proposal_of_another_term_is_refused(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     assert isinstance(three[0].handle(Proposal(Term(three[0].term - 1), b"x"), three.now)[-1], Refuse)
     assert isinstance(three[1].handle(Proposal(three[0].term, b"x"), three.now)[-1], Refuse)
 
 
-def test_who_resigns_leads_no_more_and_lets_the_others_campaign_first(table: Callable) -> None:
-    three = table(3)
+def test_a_leader_that_resigns_steps_down_and_lets_the_others_campaign_first(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     effects = three[0].handle(Resign(three[0].term), three.now)
     assert [type(effect) for effect in effects] == [StepDown]
@@ -666,8 +666,8 @@ def test_who_resigns_leads_no_more_and_lets_the_others_campaign_first(table: Cal
         assert three[0].handle(Tick(), three.now + number * 0.1) == ()
 
 
-def test_only_the_leader_of_that_term_resigns(table: Callable) -> None:
-    three = table(3)
+def test_only_the_leader_of_that_term_resigns(make_cluster: Callable) -> None:
+    three = make_cluster(3)
     three.elect(0, 1, 2)
     assert three[0].handle(Resign(Term(three[0].term - 1)), three.now) == ()
     assert three[1].handle(Resign(three[1].term), three.now) == ()

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from orch_consensus_raft import plugin, wal
-from orch_consensus_raft.messages import UNNAMED, Introduction
+from orch_consensus_raft.messages import LEGACY_DISK, Introduction
 from orch_consensus_raft.replica import DOCUMENT_LIMIT, RaftReplica
 from orch_consensus_raft.transport import Transport
 from orch_core.contracts.consensus import Leadership, ReplicaSpec
@@ -25,7 +25,7 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_testing.polling import await_until, hang_limit
 
 A, B, C = (CoordinatorId(name) for name in ("c0", "c1", "c2"))
-PATIENCE_S = hang_limit(20.0)
+TIMEOUT_S = hang_limit(20.0)
 
 
 def bound() -> socket.socket:
@@ -48,7 +48,7 @@ def specs(folder: Path, count: int = 1, tokens: tuple[str, ...] = ("t", "t", "t"
 @contextlib.asynccontextmanager
 async def running(*replicas: RaftReplica) -> AsyncIterator[None]:
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             await asyncio.gather(*(replica.start() for replica in replicas))
             yield
     finally:
@@ -74,7 +74,7 @@ def test_the_plugin_makes_a_replica(tmp_path: Path) -> None:
     assert not (tmp_path / A).exists()
 
 
-def test_a_full_disk_ends_the_leadership_and_says_what_to_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_ends_the_leadership_with_advice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         replica = RaftReplica(specs(tmp_path)[0])
         async with running(replica):
@@ -112,7 +112,7 @@ def test_a_disk_that_is_full_from_the_start_is_a_configuration_error(
     run(scenario())
 
 
-def test_the_others_lead_on_when_the_leaders_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_replica_leads_when_the_leaders_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = wal.WriteAheadLog.write
 
     async def scenario() -> None:
@@ -157,14 +157,14 @@ def test_a_slow_disk_of_a_leader_stops_no_commit(tmp_path: Path, monkeypatch: py
 
             def slow(self: wal.WriteAheadLog, *rest: Any) -> None:
                 if self is log:
-                    hold.wait(PATIENCE_S)
+                    hold.wait(TIMEOUT_S)
                 real(self, *rest)
 
             monkeypatch.setattr(wal.WriteAheadLog, "write", slow)
             term = leadership.term
             for number in range(5):
                 await leadership.commit(b"%d" % number)
-            await asyncio.sleep(0.7)  # longer than any election timeout: time itself is the event
+            await asyncio.sleep(0.7)  # longer than any election timeout, to show that no election starts
             assert leader.status().role == "leader"
             assert leader.status().term == term
             hold.set()
@@ -182,8 +182,8 @@ def test_a_replica_with_another_token_gets_no_connection(tmp_path: Path, caplog:
             await await_until(lambda: "does not know the job's token" in caplog.text)
             assert good.status().role != "leader"
             assert bad.status().role != "leader"
-            assert not good._transport._inward
-            assert not good._transport._outward
+            assert not good._transport._inbound
+            assert not good._transport._outbound
 
     run(scenario())
 
@@ -192,7 +192,7 @@ def test_a_replica_with_another_token_gets_no_connection(tmp_path: Path, caplog:
     "nonsense",
     [b"GET / HTTP/1.1\r\n\r\n", b"", b"\xff" * 100, struct.pack("!I", 2) + b"[]", struct.pack("!I", 3) + b"\xff{}"],
 )
-def test_nonsense_from_a_stranger_is_refused_in_one_line(
+def test_an_invalid_handshake_is_refused_with_one_log_line(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, nonsense: bytes
 ) -> None:
     async def scenario() -> None:
@@ -221,10 +221,10 @@ def test_a_malformed_message_from_a_peer_closes_that_link_and_it_comes_back(
         async with running(*replicas):
             await await_until(lambda: any(one.status().role == "leader" for one in replicas))
             leader = next(one for one in replicas if one.status().role == "leader")
-            peer, writer = next(iter(leader._transport._outward.items()))
+            peer, writer = next(iter(leader._transport._outbound.items()))
             writer.write(struct.pack("!I", 5) + b"what?")
             await await_until(lambda: "malformed message" in caplog.text)
-            await await_until(lambda: leader._transport._outward.get(peer) not in (None, writer))
+            await await_until(lambda: leader._transport._outbound.get(peer) not in (None, writer))
             leaders = [asyncio.create_task(one.lead()) for one in replicas]
             done, pending = await asyncio.wait(leaders, return_when=asyncio.FIRST_COMPLETED)
             await done.pop().result().commit(b"on")
@@ -248,7 +248,7 @@ def test_a_taken_port_is_a_configuration_error_naming_the_address(tmp_path: Path
     run(scenario())
 
 
-def test_a_replica_waits_for_its_last_life_to_let_go_of_the_log(tmp_path: Path) -> None:
+def test_a_replica_waits_for_its_previous_process_to_unlock_the_log(tmp_path: Path) -> None:
     async def scenario() -> None:
         old = wal.WriteAheadLog(tmp_path / A, A)
         old.open()
@@ -359,14 +359,14 @@ def test_a_killed_replica_keeps_no_connection_however_new_it_is(tmp_path: Path, 
 
     async def scenario() -> None:
         ours, theirs = (RaftReplica(spec)._transport for spec in specs(tmp_path, 2))
-        await theirs.start(UNNAMED)
+        await theirs.start(LEGACY_DISK)
         dialling = asyncio.create_task(ours._dial(B, ours._peers[B]))
-        for _ in range(turns):  # of the loop: each finds the connection in another state
+        for _ in range(turns):  # each iteration of the event loop advances the connection to another state
             await asyncio.sleep(0)
         theirs.abort()
         await theirs.close()
         await ours.close()
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             with contextlib.suppress(OSError, EOFError):
                 reader, writer = await dialling
                 try:
@@ -377,7 +377,7 @@ def test_a_killed_replica_keeps_no_connection_however_new_it_is(tmp_path: Path, 
     run(scenario())
 
 
-def test_nothing_is_left_behind(tmp_path: Path) -> None:
+def test_closing_leaks_no_tasks_threads_or_files(tmp_path: Path) -> None:
     import threading
 
     def open_files() -> int:
@@ -406,7 +406,7 @@ async def first_leadership(*replicas: RaftReplica) -> Leadership:
 
 
 def test_a_group_continues_from_the_logs_of_the_release_before_membership_changes(tmp_path: Path) -> None:
-    """That release wrote the files in format_2. It committed "first", and then "last" while c2 was down."""
+    """The files in format_2 are from a group that committed "first", and then "last" while c2 was down."""
 
     async def scenario() -> None:
         replicas = [RaftReplica(spec) for spec in specs(tmp_path, 3)]
@@ -438,7 +438,7 @@ def test_a_founder_that_restarts_with_joins_before_any_change_leads_and_adds_a_l
     run(scenario())
 
 
-def test_messages_go_to_a_members_address_although_a_namesake_has_called_first(tmp_path: Path) -> None:
+def test_messages_go_to_a_members_address_although_a_peer_with_its_id_connected_first(tmp_path: Path) -> None:
     async def scenario() -> None:
         (member_spec, joiner_spec), (namesake_spec,) = specs(tmp_path, 2), specs(tmp_path)
         joiner_spec = replace(joiner_spec, peers={B: joiner_spec.peers[B]})
@@ -446,10 +446,10 @@ def test_messages_go_to_a_members_address_although_a_namesake_has_called_first(t
         member = Transport(member_spec, received.put, lambda _: None, lambda _: None)
         namesake = Transport(namesake_spec, asyncio.Queue().put, lambda _: None, lambda _: None)
         joiner = Transport(joiner_spec, asyncio.Queue().put, lambda _: connected.set(), lambda _: None)
-        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(PATIENCE_S):
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(TIMEOUT_S):
             for transport in (member, namesake, joiner):
                 stack.push_async_callback(transport.close)
-                await transport.start(UNNAMED)
+                await transport.start(LEGACY_DISK)
             namesake.set_members([B], joiner_spec.peers)
             await connected.wait()
             joiner.set_members([A], member_spec.peers)

@@ -1,7 +1,7 @@
-"""Raft's safety rules under seeded faults, and that each rule is needed: its mutant is caught.
+"""Tests of Raft's safety under seeded faults, and of mutants that each break one safety rule.
 
-ORCH_SIM_SEEDS sets how many seeds run (default 100). Two mutants need schedules that no random run hits: that of 5.4.2
-is in test_node, as figure 8, that of the dissertation's 4.1 in test_lost_disks.
+ORCH_SIM_SEEDS sets how many seeds run (default 100). Two mutants need schedules that no random run produces. The mutant
+for section 5.4.2 is in test_node (figure 8), and the mutant for thesis 4.1 is in test_lost_disks.
 """
 
 import dataclasses
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from orch_consensus_raft.bootstrap import Founding
+from orch_consensus_raft.bootstrap import Bootstrap
 from orch_consensus_raft.events import Effect, Event, Lead, Persist
 from orch_consensus_raft.messages import NO_DISK, Append, Configuration, Disks, VoteRequest
 from orch_consensus_raft.node import Node, Role
@@ -19,11 +19,11 @@ from simulation import ELECTIONS, LOSSES, Faults, InvariantBroken, run_seed
 
 SEEDS = int(os.environ.get("ORCH_SIM_SEEDS", "100"))
 MUTANT_SEEDS = 400  # within which each mutant must be caught; most need fewer than ten
-TRIED_FIRST = {"ForgetsVotes": 129, "KeepsLeading": 19}  # saves 6 s, and decides nothing
+TRIED_FIRST = {"ForgetsVotes": 129, "KeepsLeading": 19}  # these seeds are tried first only to save 6 s
 
 
 @pytest.mark.slow
-def test_the_invariants_hold_under_seeded_faults_and_calm_brings_agreement() -> None:
+def test_the_invariants_hold_under_seeded_faults_and_the_group_recovers_afterwards() -> None:
     for seed in range(SEEDS):
         run_seed(seed)
 
@@ -64,7 +64,7 @@ class VotesForAnyLog(Node):
 class VotesTwice(Node):
     """A mutant that votes for two candidates in one term (5.2)."""
 
-    def _has_free_vote(self, candidate: CoordinatorId) -> bool:
+    def _can_vote_for(self, candidate: CoordinatorId) -> bool:
         return True
 
 
@@ -100,7 +100,7 @@ class HalfIsEnough(Node):
 class CountsAnyDisk(Node):
     """A mutant that counts the votes and acknowledgements of a replica that has lost its disk (6)."""
 
-    def _is_named(self, peer: CoordinatorId) -> bool:
+    def _has_voting_disk(self, peer: CoordinatorId) -> bool:
         return self._progress[peer].disk is not None
 
 
@@ -109,34 +109,36 @@ class FoundsWithAMajority(Node):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._founding = _Hasty(self.id, self.disk, self.others)
+        self._bootstrap = _MajorityBootstrap(self.id, self.disk, self.others)
 
 
-class _Hasty(Founding):
-    def next(self, written: Disks) -> Disks | None:
-        heard = {peer: disk for peer, (disk, known) in self._heard.items() if not known.get(self._me)}
-        enough = 2 * (len(heard) + 1) > len(self._others) + 1
+class _MajorityBootstrap(Bootstrap):
+    def next_voters(self, persisted: Disks) -> Disks | None:
+        introduced = {peer: disk for peer, (disk, known) in self._introductions.items() if not known.get(self._me)}
+        enough = 2 * (len(introduced) + 1) > len(self._others) + 1
         return (
-            {**dict.fromkeys(self._others, NO_DISK), **heard, self._me: self._disk} if enough and not written else None
+            {**dict.fromkeys(self._others, NO_DISK), **introduced, self._me: self._disk}
+            if enough and not persisted
+            else None
         )
 
 
 class KeepsLeading(Node):
     """A mutant leader that enters a higher term without stepping down (5.1)."""
 
-    def _enter(self, term: Term, reason: str) -> None:
+    def _enter_term(self, term: Term, reason: str) -> None:
         if self.role is Role.LEADER:
             self.term, self.vote, self._state_changed = term, None, True
         else:
-            super()._enter(term, reason)
+            super()._enter_term(term, reason)
 
 
-class LeadsUnproven(Node):
+class LeadsBeforeItsFirstCommit(Node):
     """A mutant leader that accepts proposals before its first entry is committed (8)."""
 
-    def _take_over(self) -> None:
-        super()._take_over()
-        self._leads = True
+    def _become_leader(self) -> None:
+        super()._become_leader()
+        self._accepts_proposals = True
         self._effects.append(Lead(self.term, self.log.base.document))
 
 
@@ -173,7 +175,7 @@ MUTANTS: tuple[tuple[type[Node], tuple[int, ...], Faults | None], ...] = (
     (CountsAnyDisk, (3, 5), LOSSES),
     (FoundsWithAMajority, (3, 5), LOSSES),
     (KeepsLeading, (3, 5), None),
-    (LeadsUnproven, (3, 5), None),
+    (LeadsBeforeItsFirstCommit, (3, 5), None),
     (SkipsTheBarrier, (3, 5), None),
     (TrustsAnyPredecessor, (3, 5), None),
 )

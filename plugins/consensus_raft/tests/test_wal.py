@@ -1,4 +1,4 @@
-"""The write-ahead log: what was synced is there after any crash, what is damaged is refused, nothing is made up."""
+"""Tests that the write-ahead log keeps synced records through any crash, and refuses damaged records."""
 
 import errno
 import os
@@ -14,7 +14,16 @@ import pytest
 
 from orch_consensus_raft import wal
 from orch_consensus_raft.events import Persist
-from orch_consensus_raft.messages import NOTHING, UNNAMED, Configuration, DiskId, Entry, HardState, Saved, Snapshot
+from orch_consensus_raft.messages import (
+    EMPTY_SNAPSHOT,
+    LEGACY_DISK,
+    Configuration,
+    DiskId,
+    Entry,
+    HardState,
+    PersistentState,
+    Snapshot,
+)
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import ConfigurationError
@@ -30,19 +39,19 @@ def persist(first: int, *documents: bytes, term: int = 1, commit: int = 0, snaps
     return Persist(first, True, HardState(Term(term), ME, commit), snapshot, first, entries, ())
 
 
-def opened(folder: Path) -> tuple[WriteAheadLog, Saved]:
+def opened(folder: Path) -> tuple[WriteAheadLog, PersistentState]:
     log = WriteAheadLog(folder, ME)
     return log, log.open()
 
 
-def reopened(log: WriteAheadLog, folder: Path) -> Saved:
+def reopened(log: WriteAheadLog, folder: Path) -> PersistentState:
     log.close()
     log, saved = opened(folder)
     log.close()
     return saved
 
 
-def documents(saved: Saved) -> list[bytes | None]:
+def documents(saved: PersistentState) -> list[bytes | None]:
     return [entry.document for entry in saved.entries]
 
 
@@ -55,12 +64,12 @@ def written(folder: Path, *batches: Persist) -> bytes:
     return (folder / "raft.log").read_bytes()
 
 
-def test_a_new_folder_is_an_empty_memory(tmp_path: Path) -> None:
+def test_a_new_folder_has_an_empty_state_and_a_new_disk_id(tmp_path: Path) -> None:
     log, saved = opened(tmp_path / "deep" / "folder")
-    assert saved == Saved(disk=saved.disk)
-    another, begun = opened(tmp_path / "another")
+    assert saved == PersistentState(disk=saved.disk)
+    another, fresh_state = opened(tmp_path / "another")
     another.close()
-    assert saved.disk not in (UNNAMED, begun.disk)
+    assert saved.disk not in (LEGACY_DISK, fresh_state.disk)
     assert reopened(log, tmp_path / "deep" / "folder") == saved
 
 
@@ -68,8 +77,8 @@ def test_what_was_written_is_read(tmp_path: Path) -> None:
     log, saved = opened(tmp_path)
     log.write([persist(1, b"a", b"b"), persist(3, b"c", term=2)], saved)
     log.write([persist(2, b"B", term=3, commit=1)], saved)
-    assert reopened(log, tmp_path) == Saved(
-        HardState(Term(3), ME, 1), NOTHING, (Entry(Term(1), b"a"), Entry(Term(3), b"B")), saved.disk
+    assert reopened(log, tmp_path) == PersistentState(
+        HardState(Term(3), ME, 1), EMPTY_SNAPSHOT, (Entry(Term(1), b"a"), Entry(Term(3), b"B")), saved.disk
     )
 
 
@@ -90,8 +99,8 @@ def test_configurations_are_read_again(tmp_path: Path) -> None:
     assert (found.snapshot, found.entries) == (snapshot, (entry,))
 
 
-# Format 1, from before disks had names: a log with two records, and one that has met nobody yet.
-WITHOUT_NAMES = """
+# Format 1, which has no disk ids: a log with two records, and a log that is still in term 0.
+WITHOUT_DISK_IDS = """
     f052616674017a0a000000000000001c707d8d0ccc92101e7b22666f726d6174223a20312c20226f776e6572223a20226330227df0526166
     74017a0a000000000000003445c825f6ffd24ac5000000000000000000000000000000000000010000000000000000000000000000000000
     00000000000000010000000000000000f052616674017a0a00000000000000438ba9c1698724658100000000000000030000000000000000
@@ -123,27 +132,27 @@ def test_a_log_from_before_membership_changes_opens_with_its_voters(tmp_path: Pa
     assert reopened(log, tmp_path) == saved
 
 
-def test_a_log_from_before_disks_had_names_opens_with_all_that_it_held(tmp_path: Path) -> None:
-    (tmp_path / "raft.log").write_bytes(bytes.fromhex(WITHOUT_NAMES))
+def test_a_log_from_before_disk_ids_opens_with_its_whole_state(tmp_path: Path) -> None:
+    (tmp_path / "raft.log").write_bytes(bytes.fromhex(WITHOUT_DISK_IDS))
     log, saved = opened(tmp_path)
-    assert saved == Saved(
+    assert saved == PersistentState(
         HardState(Term(4), ME, 2),
         Snapshot(2, Term(3), Committed(b"kept", Term(3), 2)),
         (Entry(Term(4), None), Entry(Term(4), b"new")),
-        UNNAMED,
+        LEGACY_DISK,
     )
     assert reopened(log, tmp_path) == saved
 
 
-def test_a_log_from_before_disks_had_names_gets_one_if_it_has_promised_nothing(tmp_path: Path) -> None:
+def test_a_log_from_before_disk_ids_gets_an_id_if_it_is_still_in_term_zero(tmp_path: Path) -> None:
     (tmp_path / "raft.log").write_bytes(bytes.fromhex(WITHOUT_A_TERM))
     log, saved = opened(tmp_path)
-    assert saved == Saved(disk=saved.disk)
-    assert saved.disk != UNNAMED
+    assert saved == PersistentState(disk=saved.disk)
+    assert saved.disk != LEGACY_DISK
     assert reopened(log, tmp_path) == saved
 
 
-def test_a_snapshot_replaces_what_stood_before_it(tmp_path: Path) -> None:
+def test_a_snapshot_replaces_the_earlier_entries(tmp_path: Path) -> None:
     log, saved = opened(tmp_path)
     snapshot = Snapshot(7, Term(2), Committed(b"whole", Term(2), 6))
     log.write([persist(1, b"a", b"b")], saved)
@@ -152,36 +161,38 @@ def test_a_snapshot_replaces_what_stood_before_it(tmp_path: Path) -> None:
     assert (found.snapshot, documents(found)) == (snapshot, [b"next"])
 
 
-def test_a_large_file_is_written_anew_and_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_file_is_compacted_and_stays_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "REWRITE_BYTES", 10_000)
     log, _ = opened(tmp_path)
     for index in range(1, 200):
         newest = Snapshot(index, Term(1), Committed(b"%d" % index * 100, Term(1), index))
-        log.write([persist(index, b"%d" % index * 100)], Saved(HardState(Term(1), ME, index), newest))
+        log.write([persist(index, b"%d" % index * 100)], PersistentState(HardState(Term(1), ME, index), newest))
     assert log.path.stat().st_size < 12_000
     found = reopened(log, tmp_path)
     assert found.snapshot.index + len(found.entries) == 199
 
 
-def test_a_log_that_is_deleted_under_its_replica_is_written_anew_with_all_it_held(tmp_path: Path) -> None:
+def test_a_log_that_is_deleted_while_open_is_rewritten_with_its_whole_state(tmp_path: Path) -> None:
     log, saved = opened(tmp_path / "folder")
     log.write([persist(1, b"a")], saved)
     shutil.rmtree(tmp_path / "folder")
-    memory = Saved(HardState(Term(1), ME, 1), entries=(Entry(Term(1), b"a"), Entry(Term(1), b"b")), disk=saved.disk)
-    log.write([persist(2, b"b", commit=1)], memory)
+    state = PersistentState(
+        HardState(Term(1), ME, 1), entries=(Entry(Term(1), b"a"), Entry(Term(1), b"b")), disk=saved.disk
+    )
+    log.write([persist(2, b"b", commit=1)], state)
     with pytest.raises(ConfigurationError, match="another process"):
         opened(tmp_path / "folder")
-    assert reopened(log, tmp_path / "folder") == memory
+    assert reopened(log, tmp_path / "folder") == state
 
 
-def test_a_log_that_is_deleted_and_begun_by_another_life_is_left_to_that(tmp_path: Path) -> None:
+def test_a_deleted_log_that_another_process_has_recreated_is_not_overwritten(tmp_path: Path) -> None:
     log, saved = opened(tmp_path / "folder")
     shutil.rmtree(tmp_path / "folder")
-    other, begun = opened(tmp_path / "folder")
+    other, fresh_state = opened(tmp_path / "folder")
     with pytest.raises(OSError, match="another process"):
         log.write([persist(1, b"a")], saved)
     log.close()
-    assert reopened(other, tmp_path / "folder") == begun
+    assert reopened(other, tmp_path / "folder") == fresh_state
 
 
 # ---- damage ----------------------------------------------------------------------------------------------------------
@@ -219,8 +230,8 @@ def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("no_syncs")
 def test_every_flipped_bit_before_the_last_record_is_refused_naming_the_file(tmp_path: Path) -> None:
     whole = written(tmp_path, persist(1, b"first"), persist(2, b"second"))
-    sound = len(written(tmp_path / "shorter", persist(1, b"first")))
-    for at in range(sound):
+    intact_bytes = len(written(tmp_path / "shorter", persist(1, b"first")))
+    for at in range(intact_bytes):
         damaged = bytearray(whole)
         damaged[at] ^= 1 << at % 8
         (tmp_path / "raft.log").write_bytes(damaged)
@@ -232,8 +243,8 @@ def test_every_flipped_bit_before_the_last_record_is_refused_naming_the_file(tmp
 @pytest.mark.usefixtures("no_syncs")
 def test_a_flipped_bit_in_the_last_record_never_gives_another_document(tmp_path: Path) -> None:
     whole = written(tmp_path, persist(1, b"first"), persist(2, b"second"))
-    sound = len(written(tmp_path / "shorter", persist(1, b"first")))
-    for at in range(sound, len(whole)):
+    intact_bytes = len(written(tmp_path / "shorter", persist(1, b"first")))
+    for at in range(intact_bytes, len(whole)):
         damaged = bytearray(whole)
         damaged[at] ^= 1 << at % 8
         (tmp_path / "raft.log").write_bytes(damaged)
@@ -255,7 +266,7 @@ def test_the_log_of_another_replica_is_refused(tmp_path: Path) -> None:
         WriteAheadLog(tmp_path, CoordinatorId("c1")).open()
 
 
-def test_a_log_that_another_life_has_open_is_refused(tmp_path: Path) -> None:
+def test_a_log_that_another_process_has_open_is_refused(tmp_path: Path) -> None:
     log, _ = opened(tmp_path)
     with pytest.raises(ConfigurationError, match="another process"):
         WriteAheadLog(tmp_path, ME).open()
@@ -277,7 +288,7 @@ class Crashed(BaseException):
 
 
 def crash_before_line(number: int, act: Callable[[], Any]) -> bool:
-    """Run `act` and end it before the `number`-th line that it executes in wal.py. False: it has fewer."""
+    """Run `act`, crash it before the `number`-th line that it executes in wal.py, and return whether it crashed."""
     seen = 0
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
@@ -312,13 +323,13 @@ def test_a_crash_between_any_two_lines_leaves_the_state_before_or_after(
     if rewrite:
         monkeypatch.setattr(wal, "REWRITE_BYTES", 0)
         monkeypatch.setattr(wal, "REWRITE_FACTOR", 0)
-    after = Saved(HardState(Term(1), ME, 0), NOTHING, (Entry(Term(1), b"old"), Entry(Term(1), b"new")))
+    after = PersistentState(HardState(Term(1), ME, 0), EMPTY_SNAPSHOT, (Entry(Term(1), b"old"), Entry(Term(1), b"new")))
     number, outcomes = 0, set()
     while True:
         number += 1
         folder = tmp_path / str(number)
         log, saved = opened(folder)
-        log.write([persist(1, b"old")], Saved(HardState(Term(1), ME, 0), NOTHING, after.entries[:1]))
+        log.write([persist(1, b"old")], PersistentState(HardState(Term(1), ME, 0), EMPTY_SNAPSHOT, after.entries[:1]))
 
         def write(log: WriteAheadLog = log) -> None:
             log.write([persist(2, b"new")], after)
@@ -350,7 +361,7 @@ def test_a_crash_between_any_two_lines_of_opening_loses_nothing(tmp_path: Path) 
     assert number > 10
 
 
-def test_after_a_failed_sync_the_log_takes_nothing_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_log_refuses_writes_after_a_failed_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     log, saved = opened(tmp_path)
 
     def full(_: int) -> None:
@@ -382,7 +393,7 @@ def test_zlib_stands_in_where_google_crc32c_is_missing(tmp_path: Path, monkeypat
 
 
 @pytest.mark.skipif(wal.CRC32C is None, reason="google-crc32c is not installed")
-def test_a_log_is_readable_after_google_crc32c_was_installed_and_says_so_after_it_was_removed(
+def test_a_log_stays_readable_when_google_crc32c_is_installed_and_reports_its_removal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as without:
@@ -396,16 +407,16 @@ def test_a_log_is_readable_after_google_crc32c_was_installed_and_says_so_after_i
         opened(tmp_path)
 
 
-def commit(log: WriteAheadLog, index: int, size: int = 60_000) -> Saved:
-    """Write a document as a replica does that has committed the one before, and return the state after it."""
+def commit(log: WriteAheadLog, index: int, size: int = 60_000) -> PersistentState:
+    """Write entry `index` with the previous entry committed, and return the resulting state."""
     before, document = (b"%06d" % number * (size // 6) for number in (index - 1, index))
-    snapshot = Snapshot(index - 1, Term(1), Committed(before, Term(1), index - 1)) if index > 1 else NOTHING
-    memory = Saved(HardState(Term(1), ME, index - 1), snapshot, (Entry(Term(1), document),))
-    log.write([persist(index, document, commit=index - 1)], memory)
-    return memory
+    snapshot = Snapshot(index - 1, Term(1), Committed(before, Term(1), index - 1)) if index > 1 else EMPTY_SNAPSHOT
+    state = PersistentState(HardState(Term(1), ME, index - 1), snapshot, (Entry(Term(1), document),))
+    log.write([persist(index, document, commit=index - 1)], state)
+    return state
 
 
-def killed(log: WriteAheadLog, folder: Path) -> tuple[WriteAheadLog, Saved]:
+def killed(log: WriteAheadLog, folder: Path) -> tuple[WriteAheadLog, PersistentState]:
     """Open the log again as after SIGKILL, which closes its descriptors and does nothing else."""
     log._broken = True
     log.close()
@@ -424,7 +435,7 @@ def test_restarts_do_not_let_the_file_grow(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["raft.lock", "raft.log"]
 
 
-def test_a_log_on_a_full_disk_takes_writes_and_kills_until_there_is_room_again(tmp_path: Path) -> None:
+def test_a_log_on_a_full_disk_accepts_writes_and_survives_kills(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk") as disk:
         log, _ = opened(disk)
         for index in range(1, 120):
@@ -432,12 +443,12 @@ def test_a_log_on_a_full_disk_takes_writes_and_kills_until_there_is_room_again(t
                 fill(disk)
             elif index == 70:
                 make_room(disk)
-            memory = commit(log, index)
+            state = commit(log, index)
             if is_full:
-                fill(disk)  # with what the log has given up
+                fill(disk)  # use up the space that the log has freed
             if index % 10 == 0:
                 log, saved = killed(log, disk)
-                assert (saved.snapshot.index + len(saved.entries), saved.entries[-1]) == (index, memory.entries[-1])
+                assert (saved.snapshot.index + len(saved.entries), saved.entries[-1]) == (index, state.entries[-1])
             assert log.path.stat().st_nlink == 2 or not is_full
         assert log.path.stat().st_nlink == 1
         log.close()
@@ -447,13 +458,13 @@ def test_a_state_that_fits_into_no_reserve_is_refused_and_the_log_stays_whole(tm
     with small_disk(tmp_path / "disk") as disk:
         log, _ = opened(disk)
         fill(disk)
-        memory = commit(log, 1)
+        state = commit(log, 1)
         fill(disk)
         with pytest.raises(OSError, match="No space left"):
             commit(log, 2, size=2 * wal.RESERVE_BYTES)
         log, saved = killed(log, disk)
         log.close()
-        assert saved.entries == memory.entries
+        assert saved.entries == state.entries
 
 
 def test_a_crash_between_any_two_lines_on_a_full_disk_leaves_the_state_before_or_after(
