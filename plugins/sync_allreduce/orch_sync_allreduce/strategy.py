@@ -1,4 +1,4 @@
-"""The all-reduce strategy: one round per bucket, which takes the mean over all shards."""
+"""The all-reduce strategy, which averages each gradient bucket over all shards (micro-batches) in one exchange."""
 
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 

@@ -1,1 +1,1 @@
-"""A gradient sync strategy for orch in which only a parameter's owners hold its optimizer state and update it."""
+"""A gradient sync strategy for orch that shards the optimizer state across workers or dedicated servers."""

@@ -36,8 +36,8 @@ def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
     return ParameterServer(_at_least("copies", options, 1, "with 2 a parameter's state survives a death"))
 
 
-def _at_least(name: str, options: Mapping[str, OptionValue], least: int, advice: str) -> int:
+def _at_least(name: str, options: Mapping[str, OptionValue], minimum: int, advice: str) -> int:
     value = options[name]
-    if not isinstance(value, int) or value < least:
-        raise ConfigurationError(f"--sync-opt {name}={value}: give a number from {least} on; {advice}")
+    if not isinstance(value, int) or value < minimum:
+        raise ConfigurationError(f"--sync-opt {name}={value}: give a number from {minimum} on; {advice}")
     return value

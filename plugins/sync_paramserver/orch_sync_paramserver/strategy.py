@@ -1,15 +1,15 @@
-"""The parameter-server strategy: gradients are averaged as in all-reduce, but only owners hold optimizer state."""
+"""The parameter-server strategy, which averages gradients as all-reduce does but shards the optimizer state."""
 
 from collections.abc import Collection, Sequence
 
 from orch_core.contracts.sync import Keeper
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
-SLACK = 1.1  # a member keeps its parameters up to this multiple of an even share
+MAX_IMBALANCE = 1.1  # a member keeps its parameters up to this multiple of an even share
 
 
 class ParameterServer(GradientSync):
-    """A strategy that shards the optimizer state, giving each parameter `copies` owners.
+    """A strategy that keeps each parameter's optimizer state on only `copies` processes, the parameter's owners.
 
     Every worker gets the whole gradient, so the script clips, scales and logs as usual. Only a parameter's owners
     update it, all in the same way, and the other members receive its new value.
@@ -33,7 +33,7 @@ class ParameterServer(GradientSync):
 def assign_owners(
     sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]], copies: int
 ) -> list[tuple[int, ...]]:
-    """Choose the owners of each parameter, on different hosts where possible.
+    """Choose the processes that own each parameter's optimizer state, on different hosts where possible.
 
     The assignment balances bytes between members and moves as little as possible. Dedicated servers own everything, and
     workers hold only the copies for which there are too few servers. Members that are leaving own nothing, unless all
@@ -41,7 +41,7 @@ def assign_owners(
 
     Args:
         sizes: The size of each parameter in bytes.
-        members: The members of the view.
+        members: The workers and dedicated servers that currently train together.
         held: For each parameter, the indices of the members that hold its optimizer state now.
         copies: The number of owners that each parameter should have.
 
@@ -51,7 +51,7 @@ def assign_owners(
     load = [0] * len(members)
     staying = [member for member, keeper in enumerate(members) if not keeper.leaves] or range(len(members))
     servers = [member for member in staying if members[member].serves]
-    most = SLACK * copies * sum(sizes) / len(staying)
+    max_load = MAX_IMBALANCE * copies * sum(sizes) / len(staying)
     owners: list[tuple[int, ...]] = [()] * len(sizes)
     for index in sorted(range(len(sizes)), key=lambda index: (-sizes[index], index)):
         size, chosen = sizes[index], list[int]()
@@ -63,7 +63,7 @@ def assign_owners(
                     free or (member for member in staying if member not in chosen),
                     key=lambda member: (
                         members[member].host in hosts,
-                        member not in held[index] or load[member] + size > most,
+                        member not in held[index] or load[member] + size > max_load,
                         load[member],
                         member,
                     ),

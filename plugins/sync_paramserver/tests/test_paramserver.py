@@ -18,7 +18,7 @@ class TestParameterServer(SyncSuite):
         return ParameterServer()
 
 
-def everybody(sizes, members):
+def held_by_all(sizes, members):
     return [range(members)] * len(sizes)
 
 
@@ -30,16 +30,16 @@ def loads(sizes, owners, members):
 
 @given(SIZES, st.integers(1, 6), st.integers(1, 3))
 def test_each_parameter_has_its_copies_and_each_member_its_share(sizes, members, copies):
-    owners = assign_owners(sizes, [Keeper("here")] * members, everybody(sizes, members), copies)
+    owners = assign_owners(sizes, [Keeper("here")] * members, held_by_all(sizes, members), copies)
     assert all(len(set(chosen)) == len(chosen) == min(copies, members) for chosen in owners)
     found = loads(sizes, owners, members)
     assert max(found) - min(found) <= max(sizes)
 
 
 @given(SIZES, st.integers(3, 6))
-def test_a_death_moves_only_what_the_dead_member_had(sizes, members):
+def test_a_death_moves_only_the_parameters_of_the_dead_member(sizes, members):
     keepers = [Keeper("here")] * members
-    before = assign_owners(sizes, keepers, everybody(sizes, members), 2)
+    before = assign_owners(sizes, keepers, held_by_all(sizes, members), 2)
     left = [[member for member in chosen if member != members - 1] for chosen in before]
     after = assign_owners(sizes, keepers[:-1], left, 2)
     moved = sum(size * len({*new} - {*old}) for size, new, old in zip(sizes, after, left, strict=True))
@@ -48,23 +48,23 @@ def test_a_death_moves_only_what_the_dead_member_had(sizes, members):
 
 def test_copies_are_on_different_hosts():
     keepers = [Keeper("a"), Keeper("a"), Keeper("b")]
-    for chosen in assign_owners([5, 4, 3], keepers, everybody([1] * 3, 3), 2):
+    for chosen in assign_owners([5, 4, 3], keepers, held_by_all([1] * 3, 3), 2):
         assert {keepers[member].host for member in chosen} == {"a", "b"}
 
 
-def test_servers_own_everything_and_workers_the_copies_for_which_they_are_too_few():
-    one = assign_owners([5, 5, 5], [Keeper("a"), Keeper("a"), Keeper("a", serves=True)], everybody([1] * 3, 3), 2)
+def test_workers_own_only_the_copies_for_which_there_are_too_few_servers():
+    one = assign_owners([5, 5, 5], [Keeper("a"), Keeper("a"), Keeper("a", serves=True)], held_by_all([1] * 3, 3), 2)
     assert all(2 in chosen and len(chosen) == 2 for chosen in one)
-    two = assign_owners([5, 5, 5], [Keeper("a"), *[Keeper("a", serves=True)] * 2], everybody([1] * 3, 3), 2)
+    two = assign_owners([5, 5, 5], [Keeper("a"), *[Keeper("a", serves=True)] * 2], held_by_all([1] * 3, 3), 2)
     assert two == [(1, 2)] * 3
 
 
-def test_who_leaves_owns_nothing():
-    assert assign_owners([5, 5], [Keeper("a"), Keeper("a", leaves=True)], everybody([1] * 2, 2), 1) == [(0,), (0,)]
+def test_a_leaving_member_owns_no_parameters():
+    assert assign_owners([5, 5], [Keeper("a"), Keeper("a", leaves=True)], held_by_all([1] * 2, 2), 1) == [(0,), (0,)]
     assert assign_owners([5], [Keeper("a", leaves=True)], [[0]], 2) == [(0,)], "unless nobody stays"
 
 
-def test_it_is_found_by_its_name_and_says_how_many_servers_there_are():
+def test_the_strategy_is_found_by_its_name_and_reports_its_server_count():
     installed = Plugins.installed()
     assert isinstance(installed.make_sync("paramserver", {"copies": "1"}), ParameterServer)
     assert installed.count_servers("paramserver", {"servers": "2"}) == 2
@@ -72,7 +72,7 @@ def test_it_is_found_by_its_name_and_says_how_many_servers_there_are():
 
 
 @pytest.mark.parametrize(("name", "text"), [("copies", "0"), ("servers", "-1")])
-def test_a_wrong_number_is_a_sentence(name, text):
+def test_an_invalid_number_raises_an_error_with_advice(name, text):
     installed = Plugins.installed()
     with pytest.raises(ConfigurationError, match=f"--sync-opt {name}={text}: give a number from"):
         installed.count_servers("paramserver", {name: text}) if name == "servers" else installed.make_sync(

@@ -22,10 +22,10 @@ def orch_add_options() -> Sequence[Option]:
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
     """Create the PowerSGD strategy. Raises PluginError if `rank` is less than 1 or `warm-up` is negative."""
-    for name, least in (("rank", 1), ("warm-up", 0)):
-        if int(options[name]) < least:
+    for name, minimum in (("rank", 1), ("warm-up", 0)):
+        if int(options[name]) < minimum:
             raise PluginError(
-                f"option {name} of the sync plugin 'powersgd' should be at least {least}, not {options[name]}"
+                f"option {name} of the sync plugin 'powersgd' should be at least {minimum}, not {options[name]}"
             )
     from orch_sync_powersgd.strategy import PowerSGD
 

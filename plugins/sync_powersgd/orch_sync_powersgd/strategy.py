@@ -31,7 +31,7 @@ class PowerSGD(GradientSync):
         warm_up: The number of initial steps that send uncompressed gradients.
     """
 
-    lossy = True  # a death loses the residuals of its shards
+    lossy = True  # the residuals of a worker's shards are lost if the worker dies
     reads_grad_later = False
 
     def __init__(self, rank: int, warm_up: int = 0) -> None:
@@ -42,46 +42,49 @@ class PowerSGD(GradientSync):
         shapes = [parameter.grad.shape for parameter in bucket.parameters]
         if comm.step < self.warm_up or not self.split(bucket.grad, shapes)[0]:
             return await comm.mean(bucket.grad)
-        rest = bucket.grad + comm.state("residual", like=bucket.grad)
-        matrices, others = self.split(rest, shapes)
+        residual = bucket.grad + comm.state("residual", like=bucket.grad)
+        matrices, others = self.split(residual, shapes)
 
-        products = [matrix @ right for matrix, right in zip(matrices, self.begin(matrices, comm), strict=True)]
-        first = await comm.mean(joined([*products, *others]))
+        products = [
+            matrix @ right for matrix, right in zip(matrices, self.initial_factors(matrices, comm), strict=True)
+        ]
+        first = await comm.mean(flatten([*products, *others]))
         if not first.isfinite().all():
-            return torch.full_like(rest, torch.nan)
-        means = cut(first, [*products, *others])
+            return torch.full_like(residual, torch.nan)
+        means = unflatten(first, [*products, *others])
         lefts = [torch.linalg.qr(product).Q for product in means[: len(products)]]
 
-        ours = [matrix.T @ left for matrix, left in zip(matrices, lefts, strict=True)]
-        second = await comm.mean(joined(ours))
+        local_rights = [matrix.T @ left for matrix, left in zip(matrices, lefts, strict=True)]
+        second = await comm.mean(flatten(local_rights))
         comm.stage("right", second, scope="job")
 
-        mean = torch.empty_like(rest)
-        factored, whole = self.split(mean, shapes)
-        for target, left, right in zip(factored, lefts, cut(second, ours), strict=True):
+        mean = torch.empty_like(residual)
+        factored, uncompressed = self.split(mean, shapes)
+        for target, left, right in zip(factored, lefts, unflatten(second, local_rights), strict=True):
             torch.mm(left, right.T, out=target)
-        for target, value in zip(whole, means[len(products) :], strict=True):
+        for target, value in zip(uncompressed, means[len(products) :], strict=True):
             target.copy_(value)
 
-        for matrix, left, right in zip(matrices, lefts, ours, strict=True):
+        for matrix, left, right in zip(matrices, lefts, local_rights, strict=True):
             matrix.addmm_(left, right.T, alpha=-1)
         for other in others:
             other.zero_()
-        comm.stage("residual", rest)
+        comm.stage("residual", residual)
         return mean
 
-    def begin(self, matrices: Sequence[Tensor], comm: Comm) -> list[Tensor]:
+    def initial_factors(self, matrices: Sequence[Tensor], comm: Comm) -> list[Tensor]:
         """Return each matrix's factor Q from the previous step, rescaled, with random values in place of zero columns.
 
         A column of zeros would otherwise stay zero forever.
         """
         like = [matrix.new_empty(matrix.shape[1], self.rank) for matrix in matrices]
-        flat = joined(like)
+        flat = flatten(like)
         kept = comm.state("right", like=flat, scope="job")
-        last = cut(kept if kept.shape == flat.shape else torch.zeros_like(flat), like)  # a resume may change the rank
+        # The stored factors have another size if a resume has changed the rank.
+        last = unflatten(kept if kept.shape == flat.shape else torch.zeros_like(flat), like)
         generator = comm.rng("step")
         rights = [torch.where(right.any(0), right, torch.randn(right.shape, generator=generator)) for right in last]
-        return [right / right.abs().amax(0) for right in rights]  # or tiny gradients would vanish in the product
+        return [right / right.abs().amax(0) for right in rights]  # rescaled so that tiny gradients do not underflow
 
     def split(self, flat: Tensor, shapes: Sequence[torch.Size]) -> tuple[list[Tensor], list[Tensor]]:
         """Split a flat bucket into views: the matrices worth compressing, and all other parameters.
@@ -99,11 +102,11 @@ class PowerSGD(GradientSync):
         return matrices, others
 
 
-def joined(tensors: Sequence[Tensor]) -> Tensor:
+def flatten(tensors: Sequence[Tensor]) -> Tensor:
     return torch.cat([tensor.reshape(-1) for tensor in tensors])
 
 
-def cut(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """Split `flat` into views with the shapes of the tensors in `like`, undoing :func:`joined`."""
+def unflatten(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """Split `flat` into views with the shapes of the tensors in `like`, undoing :func:`flatten`."""
     pieces = flat.split([tensor.numel() for tensor in like])
     return [piece.view(tensor.shape) for piece, tensor in zip(pieces, like, strict=True)]

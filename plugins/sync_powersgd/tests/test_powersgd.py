@@ -47,7 +47,7 @@ def normal(step: int, shard: int, name: str) -> Tensor:
 
 
 def low_rank(step: int, shard: int, name: str) -> Tensor:
-    """Gradients that two columns can stand for, the same in each step."""
+    """Return a gradient of rank 2 that is the same in every step."""
     whole = normal(0, shard, name)
     if whole.dim() < 2 or not len(whole):
         return whole
@@ -56,14 +56,14 @@ def low_rank(step: int, shard: int, name: str) -> Tensor:
 
 
 def by_name(flat: Tensor) -> dict[str, Tensor]:
-    """The bucket's pieces: it begins with the last parameter."""
+    """Split a flat bucket into its parameters, which the bucket stores in reverse order."""
     names = list(reversed(SHAPES))
     pieces = flat.split([math.prod(SHAPES[name]) for name in names])
     return {name: piece.view(SHAPES[name]) for name, piece in zip(names, pieces, strict=True)}
 
 
-def residuals(of: Cluster) -> list[Tensor]:
-    return [of.engines[0].export_shard(shard).tensors[0] for shard in range(of.shards)]
+def residuals(job: Cluster) -> list[Tensor]:
+    return [job.engines[0].export_shard(shard).tensors[0] for shard in range(job.shards)]
 
 
 def mean_of(draw: Draw, step: int, name: str) -> Tensor:
@@ -71,7 +71,7 @@ def mean_of(draw: Draw, step: int, name: str) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_what_is_applied_and_what_stays_are_the_gradients(dtype: torch.dtype) -> None:
+def test_the_applied_gradient_and_the_residual_add_up_to_the_true_gradient(dtype: torch.dtype) -> None:
     job, before = cluster(normal, dtype=dtype), torch.zeros(())
     for step in range(4):
         [mean] = job.train(even(1, 2))
@@ -83,7 +83,7 @@ def test_what_is_applied_and_what_stays_are_the_gradients(dtype: torch.dtype) ->
 
 @pytest.mark.slow
 def test_residuals_stop_growing() -> None:
-    """So a death loses no more than some gradients, however long the job has run."""
+    """Bounded residuals limit what a worker's death can lose, however long the job has run."""
     job = cluster(normal)
     sizes = []
     for _ in range(160):
@@ -101,15 +101,15 @@ def test_small_and_one_dimensional_parameters_come_out_exactly() -> None:
         assert torch.linalg.matrix_rank(pieces[name].view(len(pieces[name]), -1), rtol=1e-4) == 2
 
 
-def test_a_gradient_of_that_rank_is_found_within_some_steps() -> None:
+def test_a_low_rank_gradient_is_recovered_within_a_few_steps() -> None:
     job = cluster(low_rank)
     for _ in range(5):
         [mean] = job.train(even(1, 2))
-    # what the first steps left out has been made up for by now
+    # By now, error feedback has compensated for the errors of the first steps.
     torch.testing.assert_close(by_name(mean)["weight"], mean_of(low_rank, 0, "weight"), rtol=1e-3, atol=1e-4)
 
 
-def test_a_matrix_that_was_zero_for_some_steps_comes_back() -> None:
+def test_a_matrix_gets_gradients_again_after_steps_with_zero_gradients() -> None:
     job = cluster(lambda step, shard, name: normal(step, shard, name) * (step > 2))
     norms = [float(by_name(job.train(even(1, 2))[0])["weight"].norm()) for _ in range(5)]
     assert norms[:3] == [0, 0, 0]
@@ -126,7 +126,7 @@ def test_neither_tiny_nor_huge_gradients_get_lost(scale: float) -> None:
 
 @pytest.mark.parametrize("bad", [math.inf, -math.inf, math.nan])
 @pytest.mark.parametrize("where", ["bias", "weight"])
-def test_a_gradient_that_is_not_finite_comes_out_so_and_leaves_nothing_behind(bad: float, where: str) -> None:
+def test_a_non_finite_gradient_propagates_and_changes_no_residual(bad: float, where: str) -> None:
     def draw(step: int, shard: int, name: str) -> Tensor:
         grad = normal(step % 2, shard, name)
         if (step, shard, name) == (1, 1, where):
@@ -161,13 +161,13 @@ def test_all_matrices_of_a_bucket_take_two_rounds() -> None:
     assert sorted(results.rounds) == [(0, 0), (0, 1)]
 
 
-def test_it_is_found_by_its_name() -> None:
+def test_the_strategy_is_found_by_its_name() -> None:
     made = Plugins.installed().make_sync("powersgd", {"rank": "2", "warm-up": "10"})
     assert isinstance(made, PowerSGD)
     assert (made.rank, made.warm_up) == (2, 10)
 
 
 @pytest.mark.parametrize(("option", "value", "least"), [("rank", "0", 1), ("warm-up", "-1", 0)])
-def test_numbers_that_make_no_sense_are_refused(option: str, value: str, least: int) -> None:
+def test_options_out_of_range_are_refused(option: str, value: str, least: int) -> None:
     with pytest.raises(PluginError, match=rf"^option {option} .*'powersgd' should be at least {least}, not {value}$"):
         Plugins.installed().make_sync("powersgd", {option: value})

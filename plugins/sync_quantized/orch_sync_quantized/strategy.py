@@ -10,7 +10,7 @@ their sum must fit into 8 bits. The scale is the sum of all shards' largest magn
 overflow.
 
 The price is that the levels get coarser with each shard. The error grows no faster than that, and is averaged over the
-shards. Up to MOST_SHARDS_IN_A_BYTE shards it stays below the sampling noise of the gradient.
+shards. Up to MAX_INT8_SHARDS shards, the error stays below the sampling noise of the gradient.
 """
 
 import torch
@@ -19,7 +19,7 @@ import torch.nn.functional as F
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 BLOCK = 256  # values with one scale
-MOST_SHARDS_IN_A_BYTE = 32  # with more shards, values have 16 bits
+MAX_INT8_SHARDS = 32  # with more shards, values have 16 bits
 
 
 class Quantized(GradientSync):
@@ -30,14 +30,14 @@ class Quantized(GradientSync):
         if size < BLOCK:
             return await comm.mean(bucket.grad)
         blocks = F.pad(bucket.grad, (0, -size % BLOCK)).view(-1, BLOCK)
-        reach = await comm.sum(blocks.abs().amax(1, keepdim=True))
-        dtype = torch.int8 if comm.shards <= MOST_SHARDS_IN_A_BYTE else torch.int16
-        step = reach / (torch.iinfo(dtype).max - comm.shards)  # each shard may round up by one
-        total = await comm.sum(rounded(blocks, step, comm.rng("shard")).to(dtype))
+        magnitude_bound = await comm.sum(blocks.abs().amax(1, keepdim=True))
+        dtype = torch.int8 if comm.shards <= MAX_INT8_SHARDS else torch.int16
+        step = magnitude_bound / (torch.iinfo(dtype).max - comm.shards)  # each shard may round up by one
+        total = await comm.sum(round_stochastically(blocks, step, comm.rng("shard")).to(dtype))
         return (total * (step / comm.shards)).view(-1)[:size]
 
 
-def rounded(values: Tensor, step: Tensor, generator: torch.Generator) -> Tensor:
+def round_stochastically(values: Tensor, step: Tensor, generator: torch.Generator) -> Tensor:
     """Return `values` divided by `step` and stochastically rounded to whole numbers, without bias."""
     per_step = torch.where(step > torch.finfo(step.dtype).tiny, 1 / step, 0)  # an all-zero block stays zero
     return torch.rand(values.shape, generator=generator, dtype=values.dtype).addcmul_(values, per_step).floor_()

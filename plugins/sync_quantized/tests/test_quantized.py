@@ -7,7 +7,7 @@ from torch import Tensor
 
 from orch_core.plugins import Plugins
 from orch_core.testing.sync import Cluster, SyncSuite
-from orch_sync_quantized.strategy import BLOCK, MOST_SHARDS_IN_A_BYTE, Quantized
+from orch_sync_quantized.strategy import BLOCK, MAX_INT8_SHARDS, Quantized
 
 
 @pytest.mark.slow
@@ -17,7 +17,7 @@ class TestQuantized(SyncSuite):
     def make(self) -> Quantized:
         return Quantized()
 
-    def test_it_has_no_state_that_a_death_could_lose(self) -> None:
+    def test_the_strategy_has_no_state_that_a_death_could_lose(self) -> None:
         cluster = self.cluster(1)
         cluster.train([range(6)])
         assert not cluster.engines[0].has_shard_state
@@ -26,7 +26,7 @@ class TestQuantized(SyncSuite):
 
 @pytest.mark.slow
 class TestQuantizedWithMoreShardsThanFitIntoAByte(SyncSuite):
-    shards = MOST_SHARDS_IN_A_BYTE + 1
+    shards = MAX_INT8_SHARDS + 1
     steps = 2
 
     def make(self) -> Quantized:
@@ -34,7 +34,7 @@ class TestQuantizedWithMoreShardsThanFitIntoAByte(SyncSuite):
 
 
 def reduce(grads: Sequence[Tensor], *, steps: int = 1) -> list[Tensor]:
-    """What comes of the same gradients, one for each shard, in one or more steps."""
+    """Reduce the same gradients, one for each shard, in `steps` steps, and return the result of each step."""
     shards = len(grads)
     job = Cluster(
         Quantized,
@@ -50,22 +50,24 @@ def normal(shards: int, size: int, dtype: torch.dtype = torch.float32) -> list[T
     return list(torch.randn(shards, size, generator=torch.Generator().manual_seed(shards), dtype=dtype))
 
 
-@pytest.mark.parametrize("shards", [1, 2, MOST_SHARDS_IN_A_BYTE, MOST_SHARDS_IN_A_BYTE + 1])
+@pytest.mark.parametrize("shards", [1, 2, MAX_INT8_SHARDS, MAX_INT8_SHARDS + 1])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_every_value_is_less_than_a_step_of_its_blocks_scale_off(shards: int, dtype: torch.dtype) -> None:
+def test_the_error_is_at_most_one_quantization_step(shards: int, dtype: torch.dtype) -> None:
     grads = normal(shards, 10 * BLOCK + 3, dtype)
     grads[0][:BLOCK] *= 1000  # the shards' scales differ
     [mean] = reduce(grads)
-    reach = torch.stack([torch.stack([part.abs().max() for part in grad.split(BLOCK)]) for grad in grads]).sum(0)
-    levels = 127 - shards if shards <= MOST_SHARDS_IN_A_BYTE else 32767 - shards
-    step = (reach / levels).repeat_interleave(BLOCK)[: len(mean)]
+    magnitude_bound = torch.stack(
+        [torch.stack([part.abs().max() for part in grad.split(BLOCK)]) for grad in grads]
+    ).sum(0)
+    levels = 127 - shards if shards <= MAX_INT8_SHARDS else 32767 - shards
+    step = (magnitude_bound / levels).repeat_interleave(BLOCK)[: len(mean)]
     assert mean.dtype == dtype
     assert bool(((mean - torch.stack(grads).mean(0)).abs() <= step * 1.001).all())
 
 
 @pytest.mark.thorough
 @pytest.mark.slow
-def test_on_average_it_is_the_mean() -> None:
+def test_the_result_is_an_unbiased_estimate_of_the_mean() -> None:
     grads, steps = normal(3, BLOCK), 2000
     seen = torch.stack(reduce(grads, steps=steps))
     off = (seen.mean(0) - torch.stack(grads).mean(0)) / (seen.std(0) / math.sqrt(steps))
@@ -73,14 +75,14 @@ def test_on_average_it_is_the_mean() -> None:
 
 
 def test_the_largest_values_of_all_shards_do_not_overflow() -> None:
-    for shards in (1, 7, MOST_SHARDS_IN_A_BYTE):
+    for shards in (1, 7, MAX_INT8_SHARDS):
         for sign in (1.0, -1.0):
             [mean] = reduce([torch.full((BLOCK,), sign)] * shards)
             torch.testing.assert_close(mean, torch.full((BLOCK,), sign), rtol=0, atol=shards / (127 - shards))
 
 
 @pytest.mark.parametrize("bad", [math.inf, -math.inf, math.nan])
-def test_a_block_with_a_value_that_is_not_finite_comes_out_so(bad: float) -> None:
+def test_a_non_finite_value_makes_only_its_own_block_non_finite(bad: float) -> None:
     grads = normal(2, 3 * BLOCK)
     grads[1][BLOCK + 5] = bad
     [mean] = reduce(grads)
@@ -90,7 +92,7 @@ def test_a_block_with_a_value_that_is_not_finite_comes_out_so(bad: float) -> Non
 
 
 @pytest.mark.parametrize("value", [0.0, 1e-45, 1e-38, 1e-30, 1e30])
-def test_no_magnitude_becomes_nonsense(value: float) -> None:
+def test_tiny_and_huge_values_are_preserved(value: float) -> None:
     [mean] = reduce([torch.full((BLOCK,), value)] * 2)
     torch.testing.assert_close(mean, torch.full((BLOCK,), value), rtol=0.02, atol=1e-36)
 
@@ -101,5 +103,5 @@ def test_less_than_a_block_is_sent_whole(size: int) -> None:
     assert torch.equal(reduce(grads)[0], (grads[0] + grads[1]) * 0.5)
 
 
-def test_it_is_found_by_its_name() -> None:
+def test_the_strategy_is_found_by_its_name() -> None:
     assert isinstance(Plugins.installed().make_sync("quantized", {}), Quantized)

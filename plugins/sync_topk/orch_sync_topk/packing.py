@@ -19,9 +19,9 @@ def pack(indices: Tensor, values: Tensor, size: int) -> Tensor:
 def unpack(packed: Tensor, size: int) -> tuple[Tensor, Tensor]:
     """Decode the result of :func:`pack` into indices and bfloat16 values."""
     counts, entries = packed.tensor_split([_blocks(size)])
-    within, values = entries.tensor_split(2)
+    offsets, values = entries.tensor_split(2)
     starts = torch.arange(0, size, BLOCK).repeat_interleave(counts.long())
-    return starts + within, values.view(torch.bfloat16)
+    return starts + offsets, values.view(torch.bfloat16)
 
 
 def packed_bytes(entries: int, size: int) -> int:

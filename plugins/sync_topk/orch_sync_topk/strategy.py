@@ -18,9 +18,9 @@ import torch
 from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 from orch_sync_topk.packing import pack, packed_bytes, unpack
 
-SMALL = 1000  # a bucket with at most this many values is sent as fast uncompressed
-SEEN_ABOVE = 1000  # sampled entries above the threshold, which gives an error of about 3 %
-SMALLEST = torch.finfo(torch.float32).tiny  # zeros are never sent
+MAX_UNCOMPRESSED_SIZE = 1000  # compression does not speed up a bucket with at most this many values
+SAMPLES_ABOVE_THRESHOLD = 1000  # this many samples estimate the threshold with an error of about 3 %
+MIN_MAGNITUDE = torch.finfo(torch.float32).tiny  # zeros are never sent
 
 
 class TopK(GradientSync):
@@ -31,7 +31,7 @@ class TopK(GradientSync):
         warm_up: The number of initial steps that send uncompressed gradients.
     """
 
-    lossy = True  # a death loses the residuals of its shards
+    lossy = True  # the residuals of a worker's shards are lost if the worker dies
     reads_grad_later = False
 
     def __init__(self, ratio: float, warm_up: int = 0) -> None:
@@ -39,36 +39,41 @@ class TopK(GradientSync):
         self.warm_up = warm_up
 
     async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
-        if comm.step < self.warm_up or not self.pays(bucket.grad, comm.shards):
+        if comm.step < self.warm_up or not self.saves_bytes(bucket.grad, comm.shards):
             return await comm.mean(bucket.grad)
-        rest = bucket.grad + comm.state("residual", like=bucket.grad)
-        indices = largest(rest, self.ratio, comm.rng("shard"))
-        values = rest[indices].to(torch.bfloat16)
-        rest[indices] -= values.to(rest.dtype)
-        gathered = await comm.gather(pack(indices, values, rest.numel()))
-        total, finite = torch.zeros_like(rest), True
+        residual = bucket.grad + comm.state("residual", like=bucket.grad)
+        indices = largest(residual, self.ratio, comm.rng("shard"))
+        values = residual[indices].to(torch.bfloat16)
+        residual[indices] -= values.to(residual.dtype)
+        gathered = await comm.gather(pack(indices, values, residual.numel()))
+        total, finite = torch.zeros_like(residual), True
         for packed in gathered:
-            indices, values = unpack(packed, rest.numel())
+            indices, values = unpack(packed, residual.numel())
             total[indices] += values.to(total.dtype)
             finite = finite and bool(values.isfinite().all())
         if finite:
-            comm.stage("residual", rest)
+            comm.stage("residual", residual)
         return total.div_(comm.shards)
 
-    def pays(self, grad: Tensor, shards: int) -> bool:
+    def saves_bytes(self, grad: Tensor, shards: int) -> bool:
         """Return whether sparsifying `grad` sends fewer bytes than all-reduce, assuming one shard per worker.
 
         Gathered entries go to all other workers, while a sum costs each of n workers 2 (n - 1) / n times its size.
         """
         size = grad.numel()
-        return size > SMALL and packed_bytes(math.ceil(self.ratio * size), size) * shards < 2 * grad.nbytes
+        return (
+            size > MAX_UNCOMPRESSED_SIZE and packed_bytes(math.ceil(self.ratio * size), size) * shards < 2 * grad.nbytes
+        )
 
 
 def largest(grad: Tensor, ratio: float, generator: torch.Generator) -> Tensor:
-    """Return the ascending indices of about the largest `ratio` of the entries by magnitude, and of non-finite ones."""
+    """Return the sorted indices of the entries with the largest magnitudes, about the fraction `ratio` of all entries.
+
+    Non-finite entries are always included.
+    """
     magnitudes = grad.abs()
-    sample, wanted = magnitudes, math.ceil(SEEN_ABOVE / ratio)
-    if wanted < len(grad):
-        sample = magnitudes[torch.randint(len(grad), (wanted,), generator=generator)]
+    sample, sample_size = magnitudes, math.ceil(SAMPLES_ABOVE_THRESHOLD / ratio)
+    if sample_size < len(grad):
+        sample = magnitudes[torch.randint(len(grad), (sample_size,), generator=generator)]
     threshold = sample.topk(math.ceil(ratio * len(sample))).values[-1]
-    return (magnitudes < threshold.clamp(min=SMALLEST)).logical_not_().nonzero().view(-1)  # NaN is not smaller
+    return (magnitudes < threshold.clamp(min=MIN_MAGNITUDE)).logical_not_().nonzero().view(-1)  # NaN is not smaller

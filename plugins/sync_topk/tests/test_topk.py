@@ -24,7 +24,7 @@ class TestTopK(SyncSuite):
 
 @pytest.mark.slow
 class TestTopKOfLargeBuckets(SyncSuite):
-    """The threshold is read off a sample, and residuals begin later than training."""
+    """The conformance suite with a warm-up step, and a bucket so large that the threshold comes from a sample."""
 
     shapes: Mapping[str, tuple[int, ...]] = {"weight": (150, 200)}
 
@@ -33,7 +33,7 @@ class TestTopKOfLargeBuckets(SyncSuite):
 
 
 def cluster(gradients: Sequence[Sequence[Tensor]], ratio: float = 0.01) -> Cluster:
-    """One worker; `gradients` by step and shard."""
+    """Return a cluster of one worker that computes `gradients[step][shard]`."""
     like = gradients[0][0]
     return Cluster(
         lambda: TopK(ratio),
@@ -44,8 +44,8 @@ def cluster(gradients: Sequence[Sequence[Tensor]], ratio: float = 0.01) -> Clust
     )
 
 
-def residual(of: Cluster, shard: int) -> Tensor:
-    [left] = of.engines[0].export_shard(shard).tensors
+def residual(job: Cluster, shard: int) -> Tensor:
+    [left] = job.engines[0].export_shard(shard).tensors
     return left
 
 
@@ -54,7 +54,7 @@ def normal(seed: int, size: int = SIZE, dtype: torch.dtype = torch.float32) -> T
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_what_is_sent_and_what_stays_are_the_gradients_bit_for_bit(dtype: torch.dtype) -> None:
+def test_the_sent_entries_and_the_residual_add_up_to_the_exact_gradient(dtype: torch.dtype) -> None:
     gradients = [[normal(10 * step + shard, dtype=dtype) for shard in (0, 1)] for step in range(3)]
     job, before = cluster(gradients), [torch.zeros(SIZE, dtype=dtype)] * 2
     for shards in gradients:
@@ -86,7 +86,7 @@ def test_the_largest_entries_are_sent() -> None:
     torch.testing.assert_close(mean[best], grad[best], rtol=2**-8, atol=0)
 
 
-def test_an_entry_that_is_small_but_steady_gets_its_turn() -> None:
+def test_a_small_but_constant_entry_is_eventually_sent() -> None:
     grad = normal(1, 2000).sign()
     grad[0] = 0.3
     job = cluster([[grad]] * 60, ratio=0.5)
@@ -97,16 +97,16 @@ def test_an_entry_that_is_small_but_steady_gets_its_turn() -> None:
 
 @pytest.mark.parametrize("bad", [math.inf, -math.inf, math.nan])
 @pytest.mark.parametrize("size", [2000, 300_000])
-def test_every_entry_that_is_not_finite_comes_out_so_and_leaves_nothing_behind(bad: float, size: int) -> None:
+def test_non_finite_entries_propagate_and_change_no_residual(bad: float, size: int) -> None:
     fine, broken = normal(1, size), normal(2, size)
-    places = torch.arange(0, size, 7)  # many more than are sent otherwise
-    broken[places] = bad
-    disturbed, calm = cluster([[fine, fine], [fine, broken], [fine, fine]]), cluster([[fine, fine]] * 2)
+    indices = torch.arange(0, size, 7)  # many more than are sent otherwise
+    broken[indices] = bad
+    disturbed, undisturbed = cluster([[fine, fine], [fine, broken], [fine, fine]]), cluster([[fine, fine]] * 2)
     disturbed.train(even(1, 2))
     [mean] = disturbed.train(even(1, 2))
-    assert not mean[places].isfinite().any()
-    calm.train(even(1, 2))
-    assert torch.equal(residual(disturbed, 1), residual(calm, 1))
+    assert not mean[indices].isfinite().any()
+    undisturbed.train(even(1, 2))
+    assert torch.equal(residual(disturbed, 1), residual(undisturbed, 1))
     [mean] = disturbed.train(even(1, 2))
     assert mean.isfinite().all()
 
@@ -122,44 +122,44 @@ def test_small_buckets_are_sent_whole(size: int) -> None:
     assert torch.equal(mean, (grads[0] + grads[1]) * 0.5)
 
 
-def test_with_so_many_shards_that_entries_cost_more_than_sums_it_sends_sums() -> None:
+def test_compression_is_skipped_when_many_shards_make_it_cost_more_than_all_reduce() -> None:
     grad = torch.zeros(1_000_000)
-    assert TopK(0.01).pays(grad, 190)
-    assert not TopK(0.01).pays(grad, 200)
-    assert TopK(0.1).pays(grad, 19)
-    assert not TopK(0.1).pays(grad, 20)
+    assert TopK(0.01).saves_bytes(grad, 190)
+    assert not TopK(0.01).saves_bytes(grad, 200)
+    assert TopK(0.1).saves_bytes(grad, 19)
+    assert not TopK(0.1).saves_bytes(grad, 20)
 
 
 def test_the_threshold_of_a_sample_is_close() -> None:
     grad = normal(1, 1_000_000)
-    places = largest(grad, 0.01, torch.Generator().manual_seed(1))
-    assert 8_500 < len(places) < 11_500
-    assert torch.equal(places, (grad.abs() >= grad[places].abs().min()).nonzero().view(-1))
+    indices = largest(grad, 0.01, torch.Generator().manual_seed(1))
+    assert 8_500 < len(indices) < 11_500
+    assert torch.equal(indices, (grad.abs() >= grad[indices].abs().min()).nonzero().view(-1))
 
 
 @pytest.mark.parametrize("size", [1, BLOCK, BLOCK + 1, 5 * BLOCK])
-def test_packing_keeps_places_and_values(size: int) -> None:
-    for places in (torch.arange(size), torch.tensor([size - 1]), torch.tensor([], dtype=torch.int64)):
-        values = normal(1, len(places)).bfloat16()
-        packed = pack(places, values, size)
-        assert packed.nbytes == packed_bytes(len(places), size)
-        same_places, same_values = unpack(packed, size)
-        assert torch.equal(same_places, places)
+def test_packing_preserves_indices_and_values(size: int) -> None:
+    for indices in (torch.arange(size), torch.tensor([size - 1]), torch.tensor([], dtype=torch.int64)):
+        values = normal(1, len(indices)).bfloat16()
+        packed = pack(indices, values, size)
+        assert packed.nbytes == packed_bytes(len(indices), size)
+        same_indices, same_values = unpack(packed, size)
+        assert torch.equal(same_indices, indices)
         assert torch.equal(same_values, values)
 
 
-def test_it_is_found_by_its_name() -> None:
+def test_the_strategy_is_found_by_its_name() -> None:
     made = Plugins.installed().make_sync("topk", {"ratio": "0.2", "warm-up": "10"})
     assert isinstance(made, TopK)
     assert (made.ratio, made.warm_up) == (0.2, 10)
 
 
-def test_fewer_steps_than_none_are_refused() -> None:
+def test_a_negative_warm_up_is_refused() -> None:
     with pytest.raises(PluginError, match=r"^option warm-up .*'topk' should be at least 0, not -1$"):
         Plugins.installed().make_sync("topk", {"warm-up": "-1"})
 
 
 @pytest.mark.parametrize("ratio", ["0", "1.5", "-1", "nan"])
-def test_a_ratio_that_is_no_share_is_refused(ratio: str) -> None:
+def test_a_ratio_out_of_range_is_refused(ratio: str) -> None:
     with pytest.raises(PluginError, match=rf"^option ratio .*'topk' should be above 0 and at most 1, not {ratio}$"):
         Plugins.installed().make_sync("topk", {"ratio": ratio})
