@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 Item: TypeAlias = str | float
 
 _ACTION: Final = re.compile(r"\{\{(.*?)\}\}", re.DOTALL)
-_WORD: Final = re.compile(
+_TOKEN: Final = re.compile(
     r"""\s*(?:(?P<text>"(?:[^"\\]|\\.)*"|`[^`]*`)|(?P<number>-?\d+(?:\.\d+)?)|(?P<label>\$labels\.\w+)|(?P<value>\$value\b)
     |(?P<name>[A-Za-z]\w*)|(?P<pipe>\|))""",
     re.VERBOSE,
@@ -27,7 +27,7 @@ class TemplateError(ValueError):
 
 def render(template: str, labels: Mapping[str, str], value: float) -> str:
     """Expand a template with an alert's labels and value. Raises TemplateError."""
-    return _ACTION.sub(lambda action: _text(_action(action[1], labels, value)), template)
+    return _ACTION.sub(lambda action: _text(_evaluate_action(action[1], labels, value)), template)
 
 
 def check(template: str) -> None:
@@ -37,27 +37,27 @@ def check(template: str) -> None:
     render(template, {}, 1.0)
 
 
-def _action(action: str, labels: Mapping[str, str], value: float) -> Item:
+def _evaluate_action(action: str, labels: Mapping[str, str], value: float) -> Item:
     """Evaluate the pipeline inside one `{{ }}`. Each stage's result is the last argument of the next stage."""
     stages: list[list[Item | Callable[..., Item]]] = [[]]
     position = 0
     while position < len(action.rstrip()):
-        match = _WORD.match(action, position)
+        match = _TOKEN.match(action, position)
         if match is None:
             raise TemplateError(f"{action[position:].strip()!r} in {{{{{action}}}}} is not valid here")
         position = match.end()
         if match["pipe"]:
             stages.append([])
         else:
-            stages[-1].append(_word(match, labels, value))
+            stages[-1].append(_token_value(match, labels, value))
     result: Item | None = None
     for stage in stages:
-        result = _stage(action, stage, result)
+        result = _evaluate_stage(action, stage, result)
     assert result is not None
     return result
 
 
-def _word(match: re.Match[str], labels: Mapping[str, str], value: float) -> Item | Callable[..., Item]:
+def _token_value(match: re.Match[str], labels: Mapping[str, str], value: float) -> Item | Callable[..., Item]:
     if match["text"]:
         return re.sub(r"\\(.)", lambda escape: {"n": "\n", "t": "\t"}.get(escape[1], escape[1]), match["text"][1:-1])
     if match["number"]:
@@ -71,14 +71,14 @@ def _word(match: re.Match[str], labels: Mapping[str, str], value: float) -> Item
     return FUNCTIONS[match["name"]]
 
 
-def _stage(action: str, stage: list[Item | Callable[..., Item]], piped: Item | None) -> Item:
-    wrong = TemplateError(f"{{{{{action}}}}} is no pipeline of values and functions")
+def _evaluate_stage(action: str, stage: list[Item | Callable[..., Item]], piped: Item | None) -> Item:
+    invalid = TemplateError(f"{{{{{action}}}}} is no pipeline of values and functions")
     if not stage or any(callable(item) for item in stage[1:]):
-        raise wrong
+        raise invalid
     first, *rest = stage
     if not callable(first):
         if rest or piped is not None:
-            raise wrong
+            raise invalid
         return first
     try:
         return first(*rest, *([] if piped is None else [piped]))
@@ -91,10 +91,10 @@ def _text(item: Item) -> str:
 
 
 def _printf(form: Item, *items: Item) -> str:
-    wanted = [verb for verb in _VERB.findall(str(form)) if verb != "%"]
-    if len(wanted) != len(items):
-        raise ValueError(f"{form!r} needs {len(wanted)} values, not {len(items)}")
-    values = [_text(item) if verb in "sqv" else float(item) for verb, item in zip(wanted, items, strict=True)]
+    verbs = [verb for verb in _VERB.findall(str(form)) if verb != "%"]
+    if len(verbs) != len(items):
+        raise ValueError(f"{form!r} needs {len(verbs)} values, not {len(items)}")
+    values = [_text(item) if verb in "sqv" else float(item) for verb, item in zip(verbs, items, strict=True)]
     return str(form).replace("%v", "%s").replace("%q", '"%s"') % tuple(values)
 
 

@@ -25,7 +25,7 @@ from orch_dashboard_panel.store import Store
 
 ALERTS_LIMIT = 1000  # per rule
 SILENCES_LIMIT = 1000
-AWAY_LIMIT_S = 3600.0  # a saved alert is restored only if the dashboard was down for at most this long
+MAX_DOWNTIME_S = 3600.0  # a saved alert is restored only if the dashboard was down for at most this long
 
 Key: TypeAlias = tuple[str, str, Labels]  # group, rule's name, labels
 
@@ -48,7 +48,7 @@ class Alert:
     state: State = State.PENDING
     fired_s: float | None = None
     resolved_s: float | None = None
-    held_s: float = 0.0  # when it held for the last time
+    held_s: float = 0.0  # when the expression last held
     acknowledged_by: str = ""
     query: str = ""  # the rule's expression
 
@@ -97,7 +97,8 @@ class RuleHealth:
     values: list[tuple[Labels, float]] = field(default_factory=list)
 
 
-Ask: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]  # evaluates an instant query; raises QueryError
+# A function that evaluates a query at one time, or raises QueryError.
+InstantQuery: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]
 
 
 def ask(expression: Expression, store: Store, at_s: float, since_s: float = -np.inf) -> Sequence[Row]:
@@ -110,9 +111,9 @@ class Alerts:
     The `ask` argument is the function that evaluates a rule's expression at one time.
     """
 
-    def __init__(self, store: Store, rules: RuleFile, ask: Ask = ask) -> None:
+    def __init__(self, store: Store, rules: RuleFile, ask: InstantQuery = ask) -> None:
         self._store = store
-        self._ask = ask
+        self._instant_query = ask
         self.rules = rules
         self.silences: dict[str, Silence] = {}
         self.health: dict[tuple[str, str], RuleHealth] = {}
@@ -120,21 +121,24 @@ class Alerts:
         self._due_s: dict[str, float] = {}
 
     def replace_rules(self, rules: RuleFile) -> None:
-        """Switch to new rules, keeping the alerts of those whose group, name and query are unchanged.
+        """Switch to new rules, and keep the alerts of each rule whose group, name and query are unchanged.
 
         Other alerts are dropped without being reported as resolved.
         """
-        kept = {(group.name, rule.name, rule.query) for group in self.rules.groups for rule in group.rules}
-        still = {(g.name, r.name) for g in rules.groups for r in g.rules if (g.name, r.name, r.query) in kept}
-        self._active = {key: alert for key, alert in self._active.items() if key[:2] in still}
-        self.health = {key: health for key, health in self.health.items() if key in still}
+        old_rules = {(group.name, rule.name, rule.query) for group in self.rules.groups for rule in group.rules}
+        unchanged = {(g.name, r.name) for g in rules.groups for r in g.rules if (g.name, r.name, r.query) in old_rules}
+        self._active = {key: alert for key, alert in self._active.items() if key[:2] in unchanged}
+        self.health = {key: health for key, health in self.health.items() if key in unchanged}
         self._due_s.clear()  # evaluate the new rules at once, even if the job has ended
         self.rules = rules
 
     # ---- evaluation
 
     def evaluate(self, now_s: float, *, at_once: bool = False) -> list[Transition]:
-        """Evaluate the rule groups that are due, or all `at_once`, and return the alerts that fired or resolved."""
+        """Evaluate the rule groups that are due, and return the alerts that fired or resolved.
+
+        With `at_once`, all groups are evaluated, whether they are due or not.
+        """
         changed: list[Transition] = []
         for group in self.rules.groups:
             if at_once or now_s >= self._due_s.get(group.name, -np.inf):
@@ -147,7 +151,7 @@ class Alerts:
         for rule in group.rules:
             health = self.health.setdefault((group.name, rule.name), RuleHealth())
             try:
-                rows = self._ask(rule.expression, self._store, at_s)
+                rows = self._instant_query(rule.expression, self._store, at_s)
                 health.error = ""
             except QueryError as error:
                 health.error, rows = str(error), ()
@@ -167,19 +171,19 @@ class Alerts:
             self._store.set(rule.name, now_s, float(row.values[0]), labels)
 
     def _update(self, group: Group, rule: AlertRule, rows: Iterable[Row], now_s: float) -> Iterable[Transition]:
-        held = {(group.name, rule.name, row.labels): row for row in rows}
-        for key, row in held.items():
+        matching = {(group.name, rule.name, row.labels): row for row in rows}
+        for key, row in matching.items():
             labels, value = dict(row.labels), float(row.values[0])
             alert = self._active.get(key)
             if alert is None:
                 alert = self._active[key] = Alert(_id(key), rule.name, {}, {}, value, now_s)
             alert.value, alert.held_s, alert.query = value, now_s, rule.query
-            alert.labels = {**labels, **_rendered(rule.labels, labels, value), "alertname": rule.name}
-            alert.annotations = _rendered(rule.annotations, labels, value)
+            alert.labels = {**labels, **_render_templates(rule.labels, labels, value), "alertname": rule.name}
+            alert.annotations = _render_templates(rule.annotations, labels, value)
             if alert.state is State.PENDING and now_s - alert.since_s >= rule.for_s:
                 alert.state, alert.fired_s = State.FIRING, now_s
                 yield Transition(now_s, alert, State.FIRING)
-        for key in [key for key in self._active if key[:2] == (group.name, rule.name) and key not in held]:
+        for key in [key for key in self._active if key[:2] == (group.name, rule.name) and key not in matching]:
             yield from self._resolve(key, rule, now_s)
 
     def _resolve(self, key: Key, rule: AlertRule, now_s: float) -> Iterable[Transition]:
@@ -202,9 +206,9 @@ class Alerts:
         ]
 
     def resume(self, bodies: Iterable[str], now_s: float) -> float:
-        """Restore alerts that :meth:`kept` serialized, and return the latest time at which a restored one was saved.
+        """Restore saved alerts after a restart, and return the latest time at which any of them was saved.
 
-        An alert is skipped if its rule has changed or it was saved more than AWAY_LIMIT_S ago. The downtime does not
+        An alert is skipped if its rule has changed or it was saved more than MAX_DOWNTIME_S ago. The downtime does not
         count towards the `for` duration of a pending alert.
 
         Raises:
@@ -212,14 +216,14 @@ class Alerts:
         """
         queries, newest_s = self._queries(), 0.0
         for body in bodies:
-            group, name, pairs, query, kept_s, fields = json.loads(body)
+            group, name, pairs, query, saved_s, fields = json.loads(body)
             alert = Alert(**{**fields, "state": State(fields["state"])})
             key = (group, name, tuple((label, value) for label, value in pairs))
-            if queries.get(key[:2]) != query or now_s - kept_s > AWAY_LIMIT_S:
+            if queries.get(key[:2]) != query or now_s - saved_s > MAX_DOWNTIME_S:
                 continue
             if alert.state is State.PENDING:
-                alert.since_s += max(0.0, now_s - kept_s)
-            self._active[key], newest_s = alert, max(newest_s, kept_s)
+                alert.since_s += max(0.0, now_s - saved_s)
+            self._active[key], newest_s = alert, max(newest_s, saved_s)
         return newest_s
 
     def _queries(self) -> dict[tuple[str, str], str]:
@@ -265,9 +269,9 @@ class Alerts:
             raise RuleError('a silence needs a matcher such as alertname="Straggler"')
         if not ends_s > starts_s:
             raise RuleError("a silence should end after it starts")
-        made = Silence(secrets.token_hex(6), parsed, starts_s, ends_s, creator, comment)
-        self.silences[made.id] = made
-        return made
+        silence = Silence(secrets.token_hex(6), parsed, starts_s, ends_s, creator, comment)
+        self.silences[silence.id] = silence
+        return silence
 
     def acknowledge(self, alert_id: str, who: str) -> Alert | None:
         """Mark an alert as seen by `who`, which stops its notifications until it resolves and fires again.
@@ -294,7 +298,7 @@ def restored(body: str) -> Silence:
     return Silence(**{**fields, "matchers": tuple(matcher(text) for text in fields["matchers"])})
 
 
-def _rendered(pairs: Labels, labels: Mapping[str, str], value: float) -> dict[str, str]:
+def _render_templates(pairs: Labels, labels: Mapping[str, str], value: float) -> dict[str, str]:
     found = {}
     for key, template in pairs:
         try:

@@ -1,7 +1,8 @@
-"""The task that fills the store from the job's folder where telemetry is missing.
+"""A background task that fills gaps in the dashboard's telemetry from the files in the job's folder.
 
-That is everything for a job that sends no telemetry here, and otherwise the earlier runs and the gaps in the curves.
-An ended job's events are completed too, because a dashboard that is killed with its job loses its last seconds.
+If the job sends no telemetry to this dashboard, all curves and events come from the folder. Otherwise the folder
+provides the runs before a resume and the gaps in the curves. Missing events of an ended job are added too, because a
+dashboard that is killed with its job loses its last seconds.
 """
 
 import asyncio
@@ -15,22 +16,22 @@ from orch_dashboard_panel import job_history, recorded_curves
 from orch_dashboard_panel.dashboard_state import TICK_S, Board
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
 
-AGAIN_S = 2.0
-# The least pause between two readings of the curves, and the largest share of a core that they may take.
-WITHOUT_TELEMETRY, WITH_VIEWERS, WITHOUT_VIEWERS = (AGAIN_S, 0.05), (10.0, 0.02), (30.0, 0.001)
-LATE_S = 12.0  # newer points may still arrive as telemetry
-HISTORY_S = 300.0  # `orch history` inherits the dashboard's low priority
-PATIENCE_S = 15.0  # for the first telemetry of a running job
+POLL_S = 2.0
+# Each pair has the minimum seconds between two reads of the curves, and the maximum fraction of a core for reading.
+WITHOUT_TELEMETRY, WITH_VIEWERS, WITHOUT_VIEWERS = (POLL_S, 0.05), (10.0, 0.02), (30.0, 0.001)
+TELEMETRY_DELAY_S = 12.0  # newer points may still arrive as telemetry
+HISTORY_TIMEOUT_S = 300.0  # `orch history` inherits the dashboard's low priority
+TELEMETRY_TIMEOUT_S = 15.0  # how long to wait for the first telemetry of a running job
 
 logger = logging.getLogger(__name__)
 
 
 async def run(board: Board) -> None:
-    """Fill the board's store, and keep it up to date until the job ends."""
-    job, patient_until = board.job, time.monotonic() + PATIENCE_S
+    """Load missing curves and events from the job's folder into the dashboard's store, until the job ends."""
+    job, deadline = board.job, time.monotonic() + TELEMETRY_TIMEOUT_S
 
-    def is_undecided() -> bool:
-        may_arrive = not job.is_over and (time.monotonic() < patient_until or not job.status.get("step"))
+    def is_awaiting_telemetry() -> bool:
+        may_arrive = not job.is_over and (time.monotonic() < deadline or not job.status.get("step"))
         return board.telemetry == "missing" and may_arrive
 
     while job.status.get("status") == UNKNOWN:  # noqa: ASYNC110
@@ -38,7 +39,7 @@ async def run(board: Board) -> None:
     if job.continued:
         await asyncio.to_thread(board.load_earlier_runs)
         _reload(board)
-    while is_undecided():  # noqa: ASYNC110
+    while is_awaiting_telemetry():  # noqa: ASYNC110
         await asyncio.sleep(TICK_S)
     await asyncio.gather(_follow_curves(board), _follow_events(board))
 
@@ -46,7 +47,7 @@ async def run(board: Board) -> None:
 async def _follow_curves(board: Board) -> None:
     is_first, is_last, read_at, cost_s = True, False, -math.inf, 0.0
 
-    def complete(until_s: float) -> tuple[bool, float]:
+    def load_curves(until_s: float) -> tuple[bool, float]:
         began = time.thread_time()
         curves = recorded_curves.read(board.job)
         return recorded_curves.fill_gaps(board.store, curves, board.now_s, until_s), time.thread_time() - began
@@ -55,12 +56,14 @@ async def _follow_curves(board: Board) -> None:
         is_last, is_received = board.job.is_over, board.telemetry == "received"
         pause_s, share = (WITH_VIEWERS if len(board.feed) else WITHOUT_VIEWERS) if is_received else WITHOUT_TELEMETRY
         if is_last or time.monotonic() - read_at >= max(pause_s, cost_s / share):
-            until_s = max(board.now_s - LATE_S, board.job.resumed_s) if is_received and not is_last else math.inf
-            has_added, cost_s = await asyncio.to_thread(complete, until_s)
+            until_s = (
+                max(board.now_s - TELEMETRY_DELAY_S, board.job.resumed_s) if is_received and not is_last else math.inf
+            )
+            has_added, cost_s = await asyncio.to_thread(load_curves, until_s)
             if has_added and (is_first or is_received):
                 _reload(board)
             is_first, read_at = False, time.monotonic()
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(POLL_S)
 
 
 async def _follow_events(board: Board) -> None:
@@ -73,12 +76,12 @@ async def _follow_events(board: Board) -> None:
         if is_last or read != newest:
             read = newest
             await _add_events(board)
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(POLL_S)
 
 
 async def _add_events(board: Board, until_s: float = math.inf) -> None:
     try:
-        events = json.loads(await board.job.order("history", "--json", timeout_s=HISTORY_S))["events"]
+        events = json.loads(await board.job.order("history", "--json", timeout_s=HISTORY_TIMEOUT_S))["events"]
     except (JobError, OSError, ValueError) as error:
         logger.warning("event=history-not-read error=%r", str(error))
     else:
@@ -87,5 +90,5 @@ async def _add_events(board: Board, until_s: float = math.inf) -> None:
 
 
 def _reload(board: Board) -> None:
-    """Tell the pages to load their data again, because the stream carries only what is newest."""
+    """Notify viewers that they must reload their data, because the live stream carries only new points."""
     board.feed.send("backfill", dict)

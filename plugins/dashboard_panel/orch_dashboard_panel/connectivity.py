@@ -1,12 +1,13 @@
-"""The connectivity between the leader and the workers, and the history of network partitions.
+"""The network connectivity between the leading coordinator and the workers, and the history of partitions.
 
 No process sees all links, so several reports are combined. The leader reports whose heartbeats it receives. A member
 reports which members of its view it cannot connect to, and a waiting worker reports which ones have answered it. The
 view number that a worker knows shows whether it receives from the leader. Each link is therefore up, down or *unknown*.
 The two directions are separate, because a link may work one way only.
 
-Partitions come from events (attribute `orch.ends`). One lasts until an event reports it healed or the job's status no
-longer lists it. The job reports every silence as a partition, so `explained` first sets aside those of a failover.
+Partitions come from events, whose attribute `orch.ends` names the endpoints. A partition lasts until an event reports
+that it has healed, or until the job's status no longer lists it. The job reports every unresponsive process as a
+partition, so `explained` first relabels the events that a coordinator's death has caused.
 """
 
 from collections import Counter
@@ -20,21 +21,21 @@ from orch_core.contracts.ids import LARGE_JOB
 from orch_core.telemetry import COORDINATOR_RESTART_S, sampling
 from orch_dashboard_panel.store import Event, Store
 
-SILENT_S = 2.0  # the leader's threshold for a silent worker
+HEARTBEAT_TIMEOUT_S = 2.0  # the leader considers a worker unreachable after this long without a heartbeat
 FRESH_S = 5.0  # older metric points are ignored
-ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
+VIEW_PROPAGATION_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
 SKEW_S = 3.0  # an agent may report a death this much later than another process reports the silence
 PARTITION, HEALED, DIED = EventKind.PARTITION.log_name, EventKind.HEALED.log_name, EventKind.COORDINATOR_DIED.log_name
 PARTITIONS_LIMIT = 50
 NODES_LIMIT = 15  # workers in the matrix of a large job
-ALL_PROBED = 4  # in a view of more members, a waiting worker probes only its future neighbours
+MAX_FULLY_PROBED_MEMBERS = 4  # in a larger job, a worker that waits to join probes only its future neighbours
 
 Link: TypeAlias = tuple[str, str]  # (receiver, sender)
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkPartition:
-    """A network partition: a slot or coordinator cut off from all others, or two slots cut off from each other."""
+    """A network partition: one process that is cut off from all others, or two workers cut off from each other."""
 
     ends: tuple[str, ...]
     text: str
@@ -58,7 +59,7 @@ class Connectivity:
         return {
             "leader": self.leader,
             "nodes": self.nodes,
-            "cut": [{"hearer": hearer, "heard": heard, "why": why} for (hearer, heard), why in self.cut.items()],
+            "cut": [{"hearer": receiver, "heard": sender, "why": why} for (receiver, sender), why in self.cut.items()],
             "unknown": self.unknown,
             "partitions": self.cuts,
             **({"left_out": self.left_out} if self.left_out else {}),
@@ -68,19 +69,24 @@ class Connectivity:
 def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False) -> Connectivity:
     """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
     events = [event for event in explained(store, status, now_s) if event.name in (PARTITION, HEALED)]
-    cuts = partitions(events, lasting(status))
+    cuts = partitions(events, open_partitions(status))
     open_ends = {cut.ends for cut in cuts if cut.healed_s is None}
     leader = str(status.get("leader") or "")
     workers = [row for row in status.get("workers") or () if _is_shown(row, open_ends)]
-    ages, count = _newest(store, "orch.worker.heartbeat.age", now_s), len(workers)
+    ages, count = _latest_values(store, "orch.worker.heartbeat.age", now_s), len(workers)
     if count > LARGE_JOB:
         workers = _most_affected(workers, open_ends, ages)
     links = _Links(leader, {row["id"]: row for row in workers}, status.get("view") or {}, open_ends)
-    links.look_at_workers()
+    links.check_worker_links()
     if leader:
-        late_s = 2 * sampling.BRIEF_INTERVAL_S if is_large or count > LARGE_JOB else 0.0  # most report rarely there
-        views = _newest(store, "orch.view.number", now_s, late_s) if _is_settled(status, now_s - late_s) else {}
-        links.look_at_leader(ages, views)
+        # most workers of a large job export rarely
+        late_s = 2 * sampling.BRIEF_INTERVAL_S if is_large or count > LARGE_JOB else 0.0
+        views = (
+            _latest_values(store, "orch.view.number", now_s, late_s)
+            if _has_view_propagated(status, now_s - late_s)
+            else {}
+        )
+        links.check_leader_links(ages, views)
     nodes = ((leader,) if leader else ()) + tuple(links.workers)
     if status.get("stale"):  # the workers' reports come through the leader
         links.unknown |= {*permutations(nodes, 2)}
@@ -89,17 +95,17 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bo
 
 
 def explained(store: Store, status: Mapping[str, Any], now_s: float) -> list[Event]:
-    """Return the store's events, in which the silences that a coordinator's death explains are renamed to outages.
+    """Return the store's events, with each partition that a coordinator's death has caused relabelled as an outage.
 
-    A death explains that this coordinator does not answer, and that agents find no leader, for as long as a restart
-    may take. Only the coordinator's agent knows of the death, so the process that reports the silence cannot tell.
+    Until a dead coordinator has restarted, it does not respond, and agents may find no leader. Other processes report
+    these symptoms as partitions, because only the coordinator's own agent knows of the death.
     """
     with store.lock:
         events = [*store.events]
-    deaths, present = [event for event in events if event.name == DIED], lasting(status) or ()
+    deaths, present = [event for event in events if event.name == DIED], open_partitions(status) or ()
     heals: dict[tuple[str, ...], int] = {}
     for at in reversed([at for at, event in enumerate(events) if event.name in (PARTITION, HEALED)]):
-        event, ends = events[at], _ends(events[at])
+        event, ends = events[at], _endpoints(events[at])
         if event.name == HEALED:
             heals[ends] = at
             continue
@@ -119,12 +125,14 @@ def _most_affected(
     workers: list[Mapping[str, Any]], ends: set[tuple[str, ...]], ages: Mapping[str, float]
 ) -> list[Mapping[str, Any]]:
     """Return the `NODES_LIMIT` workers with the most signs of broken links, in their given order."""
-    signs, cut_off = Counter[str](), {end for pair in ends for end in pair}
+    symptoms, cut_off = Counter[str](), {end for pair in ends for end in pair}
     for row in workers:
         unreachable = row.get("unreachable") or ()
-        signs.update(unreachable)
-        signs[row["id"]] += len(unreachable) + (slot_of(row["id"]) in cut_off) + (ages.get(row["id"], 0.0) > SILENT_S)
-    ranked = sorted(workers, key=lambda row: (-signs[row["id"]], row.get("state") != "ready"))
+        symptoms.update(unreachable)
+        symptoms[row["id"]] += (
+            len(unreachable) + (slot_of(row["id"]) in cut_off) + (ages.get(row["id"], 0.0) > HEARTBEAT_TIMEOUT_S)
+        )
+    ranked = sorted(workers, key=lambda row: (-symptoms[row["id"]], row.get("state") != "ready"))
     chosen = {row["id"] for row in ranked[:NODES_LIMIT]}
     return [row for row in workers if row["id"] in chosen]
 
@@ -137,7 +145,7 @@ def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | No
     """
     found: list[NetworkPartition] = []
     for event in events:
-        ends = _ends(event)
+        ends = _endpoints(event)
         at = next((i for i, cut in enumerate(found) if cut.ends == ends and cut.healed_s is None), None)
         if event.name == PARTITION and at is None:
             found.append(NetworkPartition(ends, event.text, event.at_s))
@@ -148,7 +156,7 @@ def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | No
     return tuple(sorted(shown, key=lambda cut: -cut.since_s)[:PARTITIONS_LIMIT])
 
 
-def lasting(status: Mapping[str, Any]) -> frozenset[tuple[str, ...]] | None:
+def open_partitions(status: Mapping[str, Any]) -> frozenset[tuple[str, ...]] | None:
     """Return the endpoints of each current network partition, or None if `status` is stale or does not list them."""
     if status.get("stale") or "partitions" not in status:
         return None
@@ -161,25 +169,25 @@ class _Links:
     def __init__(
         self, leader: str, workers: Mapping[str, Any], view: Mapping[str, Any], ends: set[tuple[str, ...]]
     ) -> None:
-        self.leader, self.workers, self.view, self._ends = leader, workers, view, ends
+        self.leader, self.workers, self.view, self._endpoints = leader, workers, view, ends
         self._members = {_worker_id(member) for member in view.get("members") or ()} & workers.keys()
         self.cut: dict[Link, str] = {}
         self.unknown: set[Link] = set()
 
-    def look_at_workers(self) -> None:
+    def check_worker_links(self) -> None:
         for worker, row in self.workers.items():
             if worker in self._members:
                 self.cut |= {(worker, to): "it reports that it cannot connect" for to in row.get("unreachable") or ()}
             else:
-                self._waiting(worker, row)
+                self._check_non_member(worker, row)
         for one, other in self._pairs():
             if (one, other) not in self.cut and (other, one) not in self.cut:
                 self.cut |= dict.fromkeys(((one, other), (other, one)), "the leader reports a partition between them")
 
-    def look_at_leader(self, ages: Mapping[str, float], views: Mapping[str, float]) -> None:
+    def check_leader_links(self, ages: Mapping[str, float], views: Mapping[str, float]) -> None:
         for worker in self.workers:
             down, up = (worker, self.leader), (self.leader, worker)
-            if (slot_of(worker),) in self._ends or ages.get(worker, 0.0) > SILENT_S:
+            if (slot_of(worker),) in self._endpoints or ages.get(worker, 0.0) > HEARTBEAT_TIMEOUT_S:
                 self.cut[up] = "the leader has received nothing for more than two seconds"
             elif worker not in ages:
                 self.unknown.add(up)
@@ -188,11 +196,12 @@ class _Links:
             elif views[worker] < self.view.get("number", 0):
                 self.cut[down] = f"it still uses the old view {views[worker]:.0f}"
 
-    def _waiting(self, worker: str, row: Mapping[str, Any]) -> None:
-        """Record the links of a worker that is not a member.
+    def _check_non_member(self, worker: str, row: Mapping[str, Any]) -> None:
+        """Record the state of the links of a worker that is not training with the others, such as one waiting to join.
 
-        A peer that has answered the worker is reachable both ways. Other links are unknown, because members probe only
-        each other. But if the worker is ready and a probed member has not answered, the link from that one is broken.
+        A peer that has answered the worker is reachable in both directions. The other links are unknown, because
+        training workers probe only each other. If the worker is ready and a peer that it probes has not answered, the
+        link from that peer is broken.
         """
         others = [other for other in self.workers if other != worker]
         answered = set(row.get("reached") or ())
@@ -200,12 +209,16 @@ class _Links:
             if other in answered:
                 continue
             self.unknown |= {(worker, other), (other, worker)}
-            if row.get("state") == "ready" and other in self._members and len(self.view["members"]) <= ALL_PROBED:
+            if (
+                row.get("state") == "ready"
+                and other in self._members
+                and len(self.view["members"]) <= MAX_FULLY_PROBED_MEMBERS
+            ):
                 self.cut[worker, other] = "it waits to join, and has received no answer"
 
     def _pairs(self) -> Iterator[Link]:
         by_slot = {slot_of(worker): worker for worker in self.workers}
-        for ends in self._ends:
+        for ends in self._endpoints:
             if len(ends) == 2 and all(end in by_slot for end in ends):
                 yield by_slot[ends[0]], by_slot[ends[1]]
 
@@ -223,13 +236,13 @@ def _is_shown(row: Mapping[str, Any], ends: set[tuple[str, ...]]) -> bool:
     return row.get("state") != "gone" or any(slot_of(row["id"]) in pair for pair in ends)
 
 
-def _is_settled(status: Mapping[str, Any], now_s: float) -> bool:
-    """Return True if the current view is old enough to be in the metrics of every worker that received it."""
+def _has_view_propagated(status: Mapping[str, Any], now_s: float) -> bool:
+    """Return whether the last membership change is old enough to appear in the metrics of every reachable worker."""
     view = status.get("view") or {}
-    return now_s - float(status.get("started_at") or 0.0) - float(view.get("at_s") or 0.0) > ADOPTED_S
+    return now_s - float(status.get("started_at") or 0.0) - float(view.get("at_s") or 0.0) > VIEW_PROPAGATION_S
 
 
-def _ends(event: Event) -> tuple[str, ...]:
+def _endpoints(event: Event) -> tuple[str, ...]:
     """Return the endpoints (slots or coordinators) of a partition event.
 
     An event without endpoints comes from an agent that has lost contact with the leader, so the agent is returned.
@@ -239,7 +252,7 @@ def _ends(event: Event) -> tuple[str, ...]:
     return (f"agent on {event.resource.get('host.name', 'a host')}",)
 
 
-def _newest(store: Store, metric: str, now_s: float, late_s: float = 0.0) -> dict[str, float]:
+def _latest_values(store: Store, metric: str, now_s: float, late_s: float = 0.0) -> dict[str, float]:
     """Return each worker's latest value of `metric`, omitting workers without a point for FRESH_S + `late_s`."""
     found: dict[str, tuple[float, float]] = {}
     for series in store.named(metric):

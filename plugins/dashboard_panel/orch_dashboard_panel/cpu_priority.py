@@ -15,9 +15,10 @@ from typing import Final
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-UNWATCHED, WATCHED = 15, 5  # nice values: a thirtieth of a core that a worker keeps busy, and a quarter
-PATIENCE_S = 10.0  # how long the higher priority lasts after a user's request
-LOOK_S = 1.0
+# nice values, which give a thirtieth and a quarter of a core that a worker keeps busy
+IDLE_NICENESS, ACTIVE_NICENESS = 15, 5
+BOOST_S = 10.0  # how long the higher priority lasts after a user's request
+POLL_S = 1.0
 PROGRAM_PATHS: Final = ("/v1/", "/healthz", "/metrics")  # paths that programs request, not users
 
 
@@ -30,9 +31,9 @@ def own_session() -> Path | None:
 
 
 class CpuPriority:
-    """A controller of the session's nice value, which it sets by whether anyone is viewing the dashboard.
+    """A controller that raises the dashboard's CPU priority while it is in use, and lowers the priority otherwise.
 
-    The session keeps its normal priority until the first call of `settle`.
+    The session keeps its normal priority until the first call of `update`.
     """
 
     def __init__(self, autogroup: Path | None, clock: Callable[[], float] = time.monotonic) -> None:
@@ -44,12 +45,12 @@ class CpuPriority:
     async def run(self, viewers: Callable[[], int]) -> None:
         """Update the priority every second until cancelled. `viewers` returns the number of connected viewers."""
         while True:
-            self.settle(viewers())
-            await asyncio.sleep(LOOK_S)
+            self.update(viewers())
+            await asyncio.sleep(POLL_S)
 
-    def settle(self, viewers: int) -> None:
-        is_watched = viewers > 0 or self._clock() - self._requested_at < PATIENCE_S
-        niceness = WATCHED if is_watched else UNWATCHED
+    def update(self, viewers: int) -> None:
+        is_active = viewers > 0 or self._clock() - self._requested_at < BOOST_S
+        niceness = ACTIVE_NICENESS if is_active else IDLE_NICENESS
         if niceness == self._niceness or self._autogroup is None:
             return
         try:
@@ -59,18 +60,16 @@ class CpuPriority:
         self._niceness = niceness
 
     def hurry(self) -> None:
-        """Raise the priority for PATIENCE_S seconds, because a user is waiting for a response or for this process to
-        exit.
-        """
+        """Raise the CPU priority for BOOST_S seconds, because a user is waiting for a response or for the exit."""
         self._requested_at = self._clock()
-        self.settle(0)
+        self.update(0)
 
     def noticing(self, app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that requests raise the CPU priority, except OTLP exports, health checks and metric scrapes."""
 
-        async def noticed(scope: Scope, receive: Receive, send: Send) -> None:
+        async def middleware(scope: Scope, receive: Receive, send: Send) -> None:
             if not scope.get("path", "").startswith(PROGRAM_PATHS):
                 self.hurry()
             await app(scope, receive, send)
 
-        return noticed
+        return middleware

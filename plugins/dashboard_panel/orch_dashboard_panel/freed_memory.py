@@ -1,11 +1,11 @@
-"""The return of freed memory to the operating system, for servers whose visits each need a lot of it briefly."""
+"""A helper that returns freed heap memory to the operating system after a page visit has used a lot of it."""
 
 import ctypes
 import gc
 
 
 def release() -> None:
-    """Collect garbage, and return the heap's free pages. glibc would keep them, in one arena for each thread."""
+    """Collect garbage, and return free heap pages to the operating system, which glibc would otherwise keep."""
     gc.collect()
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # musl has none, and needs none
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):  # musl neither has nor needs malloc_trim
         trim(0)

@@ -1,6 +1,7 @@
-"""The link between the job's history, which `orch status` and `orch history` report, and the dashboard's telemetry.
+"""Functions that combine the job's recorded history, as `orch history` reports it, with the dashboard's telemetry.
 
-The history decides what has happened and how often. Telemetry only adds detail, and may be missing for any period.
+The history is the authority on what has happened and how often. Telemetry only adds detail, and may be missing for any
+period.
 """
 
 import math
@@ -17,7 +18,10 @@ _SEVERITIES: Final = {"WARN": "warning", "ERROR": "error"}
 
 
 def detailed(history: Mapping[str, Any], spans: Sequence[Span]) -> dict[str, Any]:
-    """Return `history` with each incident's `recovery` and each checkpoint's `cost`, or None without spans."""
+    """Return the job's history with timings from `spans` added to its incidents and checkpoints.
+
+    Each incident gets the key `recovery`, and each checkpoint the key `cost`. The value is None if no span matches.
+    """
     runs = history.get("runs", [])
 
     def run_at(at_s: float) -> int | None:
@@ -40,9 +44,10 @@ def detailed(history: Mapping[str, Any], spans: Sequence[Span]) -> dict[str, Any
 
 
 def merge_events(store: Store, recorded: Iterable[Mapping[str, Any]], until_s: float = math.inf) -> None:
-    """Add the events of `orch history --json` before `until_s` to `store`, or their fields if it has them.
+    """Add the events that `orch history --json` lists before the time `until_s` to the telemetry store.
 
-    The added events are not saved, because the job's folder has them.
+    An event that the store already has only gets its missing attributes. The added events are not saved to the
+    database, because the job's folder has them.
     """
     events = [as_telemetry(fields) for fields in recorded if fields["at"] < until_s][-EVENTS_LIMIT:]
     with store.lock:
@@ -56,7 +61,7 @@ def merge_events(store: Store, recorded: Iterable[Mapping[str, Any]], until_s: f
 
 
 def as_telemetry(fields: Mapping[str, Any]) -> Event:
-    """Convert an event of the history into the form in which telemetry brings it."""
+    """Convert an event from `orch history --json` into an `Event` of the telemetry store."""
     attributes = {
         f"orch.{name}": ",".join(map(str, value)) if isinstance(value, list) else value
         for name, value in fields.items()

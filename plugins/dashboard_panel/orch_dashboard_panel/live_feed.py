@@ -12,9 +12,9 @@ import orjson
 
 QUEUE_LIMIT = 64  # frames that wait for one viewer
 VIEWERS_LIMIT = 64
-TOPICS_LIMIT = 50  # of one viewer
+TOPICS_LIMIT = 50  # subscriptions per viewer
 TOPICS: Final = ("job", "events", "alerts", "insights", "reach", "phases", "spans", "backfill")
-METRIC = "metric:"  # metric:orch.train.loss
+METRIC = "metric:"  # the prefix of a metric's topic, as in metric:orch.train.loss
 ENCODING: Final = orjson.OPT_SERIALIZE_NUMPY | orjson.OPT_NON_STR_KEYS | orjson.OPT_SERIALIZE_DATACLASS
 
 
@@ -32,13 +32,13 @@ class Viewer:
 
     def subscribe(self, topics: Iterable[str]) -> None:
         """Replace the viewer's topics. Raises StreamError for an unknown topic or too many topics."""
-        wanted = frozenset(topics)
-        for topic in wanted:
+        requested = frozenset(topics)
+        for topic in requested:
             if topic not in TOPICS and not (topic.startswith(METRIC) and len(topic) > len(METRIC)):
                 raise StreamError(f"there is no topic {topic!r}: there are {', '.join(TOPICS)} and {METRIC}NAME")
-        if len(wanted) > TOPICS_LIMIT:
+        if len(requested) > TOPICS_LIMIT:
             raise StreamError(f"a viewer may have {TOPICS_LIMIT} topics")
-        self.topics = wanted
+        self.topics = requested
 
     def offer(self, frame: bytes) -> None:
         try:
@@ -80,19 +80,19 @@ class Feed:
         return frozenset().union(*(viewer.topics for viewer in self._viewers))
 
     def send(self, topic: str, data: Callable[[], Any], *, is_state: bool = False) -> None:
-        """Send the result of `data()` to the subscribers of `topic`. `data` is called once, and only if there are any.
+        """Send the result of `data()` to the subscribers of `topic`. Without subscribers, `data` is not called.
 
         With `is_state`, a frame that equals the last one on that topic is not sent.
         """
-        wanting = [viewer for viewer in self._viewers if topic in viewer.topics]
-        if wanting and (frame := encode(topic, data())) != self._states.get(topic):
+        subscribers = [viewer for viewer in self._viewers if topic in viewer.topics]
+        if subscribers and (frame := encode(topic, data())) != self._states.get(topic):
             if is_state:
                 self._states[topic] = frame
-            for viewer in wanting:
+            for viewer in subscribers:
                 viewer.offer(frame)
 
     def subscribe(self, viewer: Viewer, topics: Iterable[str]) -> None:
-        """Replace a viewer's topics and send it the latest frame of each state topic. Raises StreamError."""
+        """Replace a viewer's subscriptions, and send the current state of topics such as "job". Raises StreamError."""
         viewer.subscribe(topics)
         for topic in viewer.topics & self._states.keys():
             viewer.offer(self._states[topic])

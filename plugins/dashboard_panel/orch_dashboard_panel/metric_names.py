@@ -24,7 +24,7 @@ _RESOURCE: Mapping[str, str] = {
     "service.instance.id": "instance",
 }  # as Prometheus' receiver does
 
-_OF_A_START = ("process.", "telemetry.", "service.version", "os.")
+_VOLATILE_PREFIXES = ("process.", "telemetry.", "service.version", "os.")
 
 
 class Kind(StrEnum):
@@ -37,9 +37,9 @@ class Kind(StrEnum):
 class Metric:
     """The metadata of an OpenTelemetry metric: name, kind, unit and description."""
 
-    name: str  # dotted
+    name: str  # the OpenTelemetry name, such as orch.train.loss
     kind: Kind = Kind.GAUGE
-    unit: str = ""  # UCUM
+    unit: str = ""  # a UCUM code, such as "s" or "By"
     description: str = ""
 
     @property
@@ -61,12 +61,12 @@ def plain(name: str) -> str:
 
 
 def labels_of(resource: Mapping[str, str], point: Mapping[str, str]) -> Labels:
-    """Merge the attributes of a resource and of a data point into series labels. The point's take precedence.
+    """Merge the attributes of a resource and of a data point into labels. The point's attributes take precedence.
 
     If the resource has an instance id, attributes that can change with each start, such as the pid, are omitted, so
     that a restarted process continues the same series.
     """
-    left_out = _OF_A_START if "service.instance.id" in resource else ()
+    left_out = _VOLATILE_PREFIXES if "service.instance.id" in resource else ()
     labels = {_RESOURCE.get(key, plain(key)): value for key, value in resource.items() if not key.startswith(left_out)}
     labels.update((plain(key), value) for key, value in point.items())
     return tuple(sorted(labels.items()))
@@ -86,5 +86,5 @@ def _unit(unit: str, kind: Kind) -> str:
     if unit == "1":
         return "ratio" if kind is Kind.GAUGE else ""
     amount, _, per = unit.partition("/")
-    spelt = plain(_UNITS.get(amount, amount)) if amount else ""
-    return "_".join(filter(None, (spelt, "per", _PER.get(per, per)))) if per else spelt
+    unit_name = plain(_UNITS.get(amount, amount)) if amount else ""
+    return "_".join(filter(None, (unit_name, "per", _PER.get(per, per)))) if per else unit_name

@@ -1,7 +1,7 @@
 """Summaries of the metrics that have a series for each worker, host or device of a large job.
 
 The pages draw these few series instead of thousands. `orch.summary.NAME` has the lowest, median, 95th percentile and
-highest of the current values of the metric NAME, or of its rates if it is a counter. The label `stat` says which.
+highest current value of the metric NAME, or of its rate if it is a counter. The label `stat` names the statistic.
 """
 
 from collections import defaultdict
@@ -15,16 +15,16 @@ from orch_dashboard_panel.store import Series, Store
 
 PREFIX = "orch.summary."
 INTERVAL_S = 2.0
-MOST = 0.9
+MIN_REPORTING_FRACTION = 0.9
 FRESH_S = 2.5 * sampling.BRIEF_INTERVAL_S
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The way in which one metric is summarized."""
+    """The options for summarizing one metric across the workers or hosts of a large job."""
 
     by: str = ""  # a label whose values are summarized separately
-    of_workers: bool = False  # leave out coordinators and agents
+    workers_only: bool = False  # leave out coordinators and agents
     is_rate: bool = False
     is_summed: bool = False  # record the sum instead of the spread
     fresh_s: float = FRESH_S  # a series without a point for this long is left out
@@ -34,8 +34,8 @@ RULES: Final[Mapping[str, Rule]] = {
     "orch.train.samples": Rule(is_rate=True, is_summed=True),
     "orch.pass.duration": Rule(),
     "orch.worker.heartbeat.age": Rule(by="orch_process", fresh_s=5.0),
-    "process.memory.usage": Rule(of_workers=True),
-    "process.cpu.utilization": Rule(of_workers=True),
+    "process.memory.usage": Rule(workers_only=True),
+    "process.cpu.utilization": Rule(workers_only=True),
     "system.cpu.utilization": Rule(),
     "system.memory.utilization": Rule(),
     "system.network.io": Rule(by="network_io_direction", is_rate=True),
@@ -46,17 +46,21 @@ RULES: Final[Mapping[str, Rule]] = {
 
 
 class Summaries:
-    """The recorder of the summaries, which also keeps each host's current values for the table of hosts."""
+    """A recorder of statistics across a large job's workers and hosts, which also keeps each host's current values."""
 
     def __init__(self, store: Store) -> None:
         self._store, self._evictions = store, store.evictions
         self._labels: dict[Series, Mapping[str, str]] = {}
-        self._rates: dict[Series, tuple[float, float | None]] = {}  # the time of its newest point, and its rate then
+        # each series' newest timestamp, and its rate at that time
+        self._rates: dict[Series, tuple[float, float | None]] = {}
         self.of_hosts: dict[str, dict[str, float]] = {}  # host -> metric -> the highest current value there
         self.highest: dict[str, str] = {}  # metric -> the worker or host that has its highest current value
 
     def record(self, now_s: float, members: int) -> None:
-        """Add a point to each summary whose metric has a current value, and to a sum if most `members` have one."""
+        """Store the current statistics of each summarized metric.
+
+        A sum is stored only if at least 90 % of the job's `members` workers have reported a current value.
+        """
         if self._evictions != self._store.evictions:
             self._evictions, self._labels, self._rates = self._store.evictions, {}, {}
         of_hosts: defaultdict[str, dict[str, float]] = defaultdict(dict)
@@ -71,11 +75,11 @@ class Summaries:
                 if value > top:
                     top, self.highest[name] = value, labels.get("orch_worker") or host
             for group, values in groups.items():
-                if rule.is_summed and len(values) < MOST * members:
+                if rule.is_summed and len(values) < MIN_REPORTING_FRACTION * members:
                     continue
-                of_group: Labels = ((rule.by, group),) if group else ()
+                group_labels: Labels = ((rule.by, group),) if group else ()
                 for stat, value in _statistics(sorted(values), rule).items():
-                    self._store.set(PREFIX + name, now_s, value, (*of_group, ("stat", stat)))
+                    self._store.set(PREFIX + name, now_s, value, (*group_labels, ("stat", stat)))
         self.of_hosts = dict(of_hosts)
 
     def _current(self, name: str, rule: Rule, now_s: float) -> Iterator[tuple[Mapping[str, str], float]]:
@@ -83,13 +87,16 @@ class Summaries:
             if now_s - series.ring.newest_s > rule.fresh_s:
                 continue
             labels = self._labels.get(series) or self._labels.setdefault(series, dict(series.labels))
-            if rule.of_workers and labels.get("orch_role") != "worker":
+            if rule.workers_only and labels.get("orch_role") != "worker":
                 continue
             if (value := self._rate(series) if rule.is_rate else series.ring.newest) is not None:
                 yield labels, value
 
     def _rate(self, series: Series) -> float | None:
-        """Return a counter's recent rate, or None if it has none. A host's counter jumps from an initial 0."""
+        """Return a counter's recent rate per second, or None if the rate is unknown.
+
+        Zeros are ignored, because a host's counter jumps from an initial 0 to its real value.
+        """
         newest_s = series.ring.newest_s
         if self._rates.get(series, (None,))[0] != newest_s:
             times, values = self._store.points(series, newest_s - FRESH_S, newest_s)

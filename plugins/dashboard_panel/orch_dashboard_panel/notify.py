@@ -23,9 +23,9 @@ from orch_dashboard_panel.access_control import is_loopback
 from orch_dashboard_panel.alerts import Alert, Alerts, State
 from orch_dashboard_panel.rules import Receiver
 
-SEND_S = 10.0
-WAITING_LIMIT = 100  # notifications that wait for one receiver
-ANSWER_LIMIT = 4096  # bytes of a webhook's answer
+SEND_TIMEOUT_S = 10.0
+QUEUE_LIMIT = 100  # notifications that wait for one receiver
+RESPONSE_LIMIT = 4096  # bytes of a webhook's answer
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class Notification:
 class _GroupState:
     """The alerts of one name that were last sent to one receiver, and when."""
 
-    firing: dict[int, Alert] = field(default_factory=dict)  # by identity
+    firing: dict[int, Alert] = field(default_factory=dict)  # keyed by `id(alert)`
     seen_s: float = math.inf
     sent_s: float = -math.inf
 
@@ -69,33 +69,34 @@ class Grouping:
     def __init__(self) -> None:
         self._groups: dict[tuple[Receiver, str], _GroupState] = {}
 
-    def resume(self, alerts: Alerts, kept_s: float) -> None:
+    def resume(self, alerts: Alerts, saved_s: float) -> None:
         """Mark restored alerts as already sent, so that a restart of the dashboard does not repeat notifications.
 
-        An alert counts as sent if, when saved at `kept_s`, it had fired for at least the group wait and group interval.
+        An alert counts as sent if, when it was saved at `saved_s`, it had fired for at least the group wait and the
+        group interval.
         """
-        audible = _notifiable(alerts, kept_s)
+        notifiable = _notifiable(alerts, saved_s)
         for receiver in alerts.rules.receivers:
-            latest_s = kept_s - max(receiver.group_wait_s, receiver.group_interval_s)
-            for name, firing in audible.items():
-                sent = {id(a): a for a in _wanted(receiver, firing) if (a.fired_s or a.since_s) <= latest_s}
+            latest_s = saved_s - max(receiver.group_wait_s, receiver.group_interval_s)
+            for name, firing in notifiable.items():
+                sent = {id(a): a for a in _matching_alerts(receiver, firing) if (a.fired_s or a.since_s) <= latest_s}
                 if sent:
-                    self._groups[receiver, name] = _GroupState(sent, seen_s=kept_s, sent_s=kept_s)
+                    self._groups[receiver, name] = _GroupState(sent, seen_s=saved_s, sent_s=saved_s)
 
     def due(self, alerts: Alerts, now_s: float, *, at_once: bool = False) -> list[Notification]:
-        """Return the notifications to send now. With `at_once`, none waits for more alerts of its group."""
-        audible = _notifiable(alerts, now_s)
+        """Return the notifications to send now. `at_once` skips the delay that batches alerts with the same name."""
+        notifiable = _notifiable(alerts, now_s)
         found = []
         for receiver in alerts.rules.receivers:
-            names = {*audible, *(name for known, name in self._groups if known == receiver)}
+            names = {*notifiable, *(name for known, name in self._groups if known == receiver)}
             for name in sorted(names):
-                wanted = _wanted(receiver, audible.get(name, ()))
-                notification = self._of_group(receiver, name, wanted, now_s, at_once=at_once)
+                matching = _matching_alerts(receiver, notifiable.get(name, ()))
+                notification = self._group_notification(receiver, name, matching, now_s, at_once=at_once)
                 if notification is not None:
                     found.append(notification)
         return found
 
-    def _of_group(
+    def _group_notification(
         self, receiver: Receiver, name: str, firing: list[Alert], now_s: float, *, at_once: bool
     ) -> Notification | None:
         sent = self._groups.setdefault((receiver, name), _GroupState())
@@ -105,9 +106,9 @@ class Grouping:
         resolved = [a for key, a in sent.firing.items() if key not in now_firing and a.state is State.RESOLVED]
         first = sent.sent_s == -math.inf
         wait_s = sent.seen_s + receiver.group_wait_s if first else sent.sent_s + receiver.group_interval_s
-        is_news = now_firing.keys() - sent.firing.keys() or (resolved and receiver.send_resolved)
-        is_old = firing and now_s >= sent.sent_s + receiver.repeat_interval_s
-        if not (is_news or is_old) or (now_s < wait_s and not at_once):
+        has_changed = now_firing.keys() - sent.firing.keys() or (resolved and receiver.send_resolved)
+        is_repeat_due = firing and now_s >= sent.sent_s + receiver.repeat_interval_s
+        if not (has_changed or is_repeat_due) or (now_s < wait_s and not at_once):
             if not firing and not sent.firing:
                 del self._groups[receiver, name]
             return None
@@ -126,7 +127,7 @@ def _notifiable(alerts: Alerts, now_s: float) -> dict[str, list[Alert]]:
     return found
 
 
-def _wanted(receiver: Receiver, alerts: Iterable[Alert]) -> list[Alert]:
+def _matching_alerts(receiver: Receiver, alerts: Iterable[Alert]) -> list[Alert]:
     return [alert for alert in alerts if all(matcher.matches(alert.labels) for matcher in receiver.matchers)]
 
 
@@ -142,7 +143,7 @@ class Sender:
     def send(self, notification: Notification) -> None:
         receiver = notification.receiver
         if receiver not in self._queues:
-            self._queues[receiver] = asyncio.Queue(WAITING_LIMIT)
+            self._queues[receiver] = asyncio.Queue(QUEUE_LIMIT)
             self._tasks.append(asyncio.create_task(self._serve(receiver), name=f"notify-{receiver.name}"))
         with contextlib.suppress(asyncio.QueueFull):
             self._queues[receiver].put_nowait(notification)
@@ -178,25 +179,25 @@ async def _post(address: str, body: bytes) -> None:
         proxies: dict[str, str] | None = {} if is_loopback(urlsplit(address).hostname or "") else None  # {}: use none
         opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
         try:
-            with opener.open(request, timeout=SEND_S) as answer:  # the rule parser accepts only http(s) URLs
-                answer.read(ANSWER_LIMIT)
+            with opener.open(request, timeout=SEND_TIMEOUT_S) as response:  # the rule parser accepts only http(s) URLs
+                response.read(RESPONSE_LIMIT)
         except urllib.error.HTTPError as error:
-            error.close()  # it holds the connection
+            error.close()  # the error holds the connection open
             raise
 
     await asyncio.to_thread(post)
 
 
-async def _execute(words: Sequence[str], body: bytes) -> None:
+async def _execute(argv: Sequence[str], body: bytes) -> None:
     process = await asyncio.create_subprocess_exec(
-        *words,
+        *argv,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.DEVNULL,
         start_new_session=True,
     )
     try:
-        async with asyncio.timeout(SEND_S):
+        async with asyncio.timeout(SEND_TIMEOUT_S):
             await process.communicate(body)
     except BaseException:
         with contextlib.suppress(ProcessLookupError):
@@ -204,7 +205,7 @@ async def _execute(words: Sequence[str], body: bytes) -> None:
         await process.wait()
         raise
     if process.returncode:
-        raise RuntimeError(f"{words[0]} ended with exit code {process.returncode}")
+        raise RuntimeError(f"{argv[0]} ended with exit code {process.returncode}")
 
 
 def _common(tables: Sequence[Mapping[str, str]]) -> dict[str, str]:

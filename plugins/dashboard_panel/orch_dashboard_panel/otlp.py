@@ -29,7 +29,7 @@ FUTURE_S = 3600.0  # reject points further in the future: they would make all ot
 TEXT_LIMIT = 1024  # characters of a name, a key or an attribute value that is not a plain string
 BODY_LIMIT = 16 * 1024  # characters of a log record's body or of a string attribute
 ATTRIBUTES_LIMIT = 64
-KNOWN_LIMIT = 100_000  # cached resources, and cached series per resource
+CACHE_LIMIT = 100_000  # cached resources, and cached series per resource
 RECENT_LIMIT = 10_000  # events and spans remembered to detect duplicates
 SCALE = 2  # an exponential histogram's bounds are powers of 2**(2**-SCALE)
 LOWEST, HIGHEST = -1022 * 2**SCALE, 1023 * 2**SCALE - 1  # bucket indices within the range of a double
@@ -46,7 +46,7 @@ _NO_VALUE = pb.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK
 class _Resource:
     attributes: dict[str, str]
     series: dict[tuple[str, str, bytes], Series | None] = field(default_factory=dict)
-    spreads: dict[tuple[str, bytes], "_ExponentialCounts"] = field(default_factory=dict)
+    histograms: dict[tuple[str, bytes], "_ExponentialCounts"] = field(default_factory=dict)
 
     @property
     def worker(self) -> str:
@@ -101,37 +101,37 @@ class Intake:
         self._store = store
         self._resources: dict[bytes, _Resource] = {}
         self._evictions = store.evictions
-        self._recent = _RecentKeys()  # events, and spans that are no phases
+        self._recent = _RecentKeys()  # keys of events, and of spans other than step phases
 
     def metrics(self, request: ExportMetricsServiceRequest) -> Rejected:
         store = self._store
         latest_s = store.clock() + FUTURE_S
         with store.lock:
-            refused = _refused(store)
+            rejected = _rejected_count(store)
             self._forget_evicted()
-            for of_resource in request.resource_metrics:
-                resource = self._resource(of_resource.resource.attributes)
-                for scope in of_resource.scope_metrics:
+            for resource_data in request.resource_metrics:
+                resource = self._resource(resource_data.resource.attributes)
+                for scope in resource_data.scope_metrics:
                     for metric in scope.metrics:
-                        self._metric(resource, metric, latest_s)
-            refused = _refused(store) - refused
+                        self._store_metric(resource, metric, latest_s)
+            rejected = _rejected_count(store) - rejected
         reason = "too many series or buckets, no time, a time in the future, or a summary"
-        return Rejected(refused, reason) if refused else Rejected()
+        return Rejected(rejected, reason) if rejected else Rejected()
 
     def traces(self, request: ExportTraceServiceRequest) -> Rejected:
         phases: list[Phase] = []
-        refused = 0
-        for of_resource in request.resource_spans:
-            resource = self._resource(of_resource.resource.attributes)
-            for scope in of_resource.scope_spans:
-                refused += sum(not self._span(resource, span, phases) for span in scope.spans)
+        rejected = 0
+        for resource_data in request.resource_spans:
+            resource = self._resource(resource_data.resource.attributes)
+            for scope in resource_data.scope_spans:
+                rejected += sum(not self._span(resource, span, phases) for span in scope.spans)
         self._store.add_phases(phases)
-        return Rejected(refused, "a span without a beginning, or one that ends before it") if refused else Rejected()
+        return Rejected(rejected, "a span without a beginning, or one that ends before it") if rejected else Rejected()
 
     def logs(self, request: ExportLogsServiceRequest) -> Rejected:
-        for of_resource in request.resource_logs:
-            resource = self._resource(of_resource.resource.attributes)
-            for scope in of_resource.scope_logs:
+        for resource_data in request.resource_logs:
+            resource = self._resource(resource_data.resource.attributes)
+            for scope in resource_data.scope_logs:
                 for record in scope.log_records:
                     event = _event(resource, record, scope.scope.name, self._store.clock())
                     if self._recent.is_new((event.at_s, event.name, event.text)):
@@ -140,7 +140,7 @@ class Intake:
 
     # ---- metrics
 
-    def _metric(self, resource: _Resource, metric: pb.Metric, latest_s: float) -> None:
+    def _store_metric(self, resource: _Resource, metric: pb.Metric, latest_s: float) -> None:
         shape = metric.WhichOneof("data")
         if shape == "summary":
             self._store.counts["dropped.summary"] += len(metric.summary.data_points)
@@ -148,16 +148,18 @@ class Intake:
             return
         data = getattr(metric, shape)
         delta = shape != "gauge" and data.aggregation_temporality == _DELTA
-        points = [point for point in data.data_points if self._is_taken(point, latest_s)]
+        points = [point for point in data.data_points if self._accepts_point(point, latest_s)]
         if shape == "histogram":
             for point in points:
-                self._histogram(_Point(resource, metric, Kind.HISTOGRAM, point, delta), _bounded(point), delta=delta)
+                self._store_histogram(
+                    _Point(resource, metric, Kind.HISTOGRAM, point, delta), _explicit_buckets(point), delta=delta
+                )
         elif shape == "exponential_histogram":
             for point in points:
-                self._exponential(_Point(resource, metric, Kind.HISTOGRAM, point, delta))
+                self._store_exponential(_Point(resource, metric, Kind.HISTOGRAM, point, delta))
         else:
             kind = Kind.COUNTER if shape == "sum" and data.is_monotonic else Kind.GAUGE
-            self._numbers(resource, metric, kind, points, delta=delta)
+            self._store_numbers(resource, metric, kind, points, delta=delta)
 
     def _forget_evicted(self) -> None:
         if self._evictions != self._store.evictions:
@@ -166,8 +168,10 @@ class Intake:
                 resource.series = {key: series for key, series in resource.series.items() if series in kept}
             self._resources = {key: resource for key, resource in list(self._resources.items()) if resource.series}
 
-    def _numbers(self, resource: _Resource, metric: pb.Metric, kind: Kind, points: list[Any], *, delta: bool) -> None:
-        """Store the points of a gauge or a sum. Most points are such, so a known series is found without a `_Point`."""
+    def _store_numbers(
+        self, resource: _Resource, metric: pb.Metric, kind: Kind, points: list[Any], *, delta: bool
+    ) -> None:
+        """Store the data points of a gauge or a sum. This is the hot path, so a cached series allocates no `_Point`."""
         store, known, name = self._store, resource.series, metric.name
         for point in points:
             key = (name, "", _bytes_of(point.attributes))
@@ -177,78 +181,83 @@ class Intake:
                     series.accumulated = value = series.accumulated + value
                 store.add(series, point.time_unix_nano / NS, value)
 
-    def _histogram(self, of: _Point, buckets: Mapping[str, float], *, delta: bool) -> None:
+    def _store_histogram(self, source: _Point, buckets: Mapping[str, float], *, delta: bool) -> None:
         """Store the count, sum and buckets of a histogram point.
 
-        `delta` is True if `buckets` are increments since the previous point. Count and sum use `of.delta` instead.
+        `delta` is True if `buckets` are increments since the previous point. Count and sum use `source.delta` instead.
         """
-        self._part(of, "count", "", float(of.point.count), of.delta)
-        if of.point.HasField("sum"):
-            self._part(of, "sum", "", of.point.sum, of.delta)
+        self._store_part(source, "count", "", float(source.point.count), source.delta)
+        if source.point.HasField("sum"):
+            self._store_part(source, "sum", "", source.point.sum, source.delta)
         for bound, value in buckets.items():
-            self._part(of, "bucket", bound, value, delta)
+            self._store_part(source, "bucket", bound, value, delta)
 
-    def _part(self, of: _Point, part: str, bound: str, value: float, delta: bool) -> None:
-        key = (of.metric.name, part + bound, of.attributes)
-        series = of.resource.series.get(key) or self._series(of, part, bound)
+    def _store_part(self, source: _Point, part: str, bound: str, value: float, delta: bool) -> None:
+        key = (source.metric.name, part + bound, source.attributes)
+        series = source.resource.series.get(key) or self._series(source, part, bound)
         if series is not None:
             if delta:
                 series.accumulated = value = series.accumulated + value
-            self._store.add(series, of.at_s, value)
+            self._store.add(series, source.at_s, value)
 
-    def _exponential(self, of: _Point) -> None:
-        empty = _ExponentialCounts(of.point.start_time_unix_nano / NS)
-        spread = of.resource.spreads.setdefault((of.metric.name, of.attributes), empty)
-        low, counts = _rescaled(of.point)
-        if of.delta:
-            low, counts = spread.low + low, spread.counts + counts
-        widest = (spread.counts | counts).keys()
+    def _store_exponential(self, source: _Point) -> None:
+        empty = _ExponentialCounts(source.point.start_time_unix_nano / NS)
+        histogram = source.resource.histograms.setdefault((source.metric.name, source.attributes), empty)
+        low, counts = _rescaled(source.point)
+        if source.delta:
+            low, counts = histogram.low + low, histogram.counts + counts
+        widest = (histogram.counts | counts).keys()
         if widest and max(widest) - min(widest) >= BUCKETS_LIMIT:
             self._store.counts["dropped.buckets"] += 1
             return
-        for index, below in _new_buckets(spread.counts.keys(), counts.keys()):
-            self._backfill(of, _bound(index), spread, spread.low if below else spread.low + spread.counts.total())
-        spread.at_s, spread.low, spread.counts = of.at_s, low, counts
+        for index, below in _new_buckets(histogram.counts.keys(), counts.keys()):
+            self._backfill(
+                source, _bound(index), histogram, histogram.low if below else histogram.low + histogram.counts.total()
+            )
+        histogram.at_s, histogram.low, histogram.counts = source.at_s, low, counts
         running, buckets = low, dict[str, float]()
         for index in range(min(widest, default=0), max(widest, default=-1) + 1):
             running += counts[index]
             buckets[_bound(index)] = running
         buckets[INFINITE] = low + counts.total()
-        self._histogram(of, buckets, delta=False)
+        self._store_histogram(source, buckets, delta=False)
 
-    def _backfill(self, of: _Point, bound: str, spread: _ExponentialCounts, value: float) -> None:
-        """Add a point with `value` at the histogram's previous timestamp to a new bucket, so that its rate is correct.
+    def _backfill(self, source: _Point, bound: str, histogram: _ExponentialCounts, value: float) -> None:
+        """Give a new histogram bucket an initial point at the previous timestamp, so that its rate is correct.
 
         A cumulative bucket below all earlier ones held only the non-positive values, and one above them held all
         values.
         """
-        series = self._series(of, "bucket", bound, zero=False)
-        if series is not None and spread.at_s > 0:
-            self._store.add(series, spread.at_s, value)
+        series = self._series(source, "bucket", bound, zero=False)
+        if series is not None and histogram.at_s > 0:
+            self._store.add(series, histogram.at_s, value)
 
-    def _series(self, of: _Point, part: str, bound: str, *, zero: bool = True) -> Series | None:
-        """Find or create the series for a point, or for a part of it, and cache it. Return None if the store is full.
+    def _series(self, source: _Point, part: str, bound: str, *, zero: bool = True) -> Series | None:
+        """Find or create the series for a data point, and cache it. Return None if the store is full.
 
         With `zero`, a new counter or histogram gets a point of 0 at its start time, so that its first increase counts.
         """
-        resource, metric, point = of.resource, of.metric, of.point
+        resource, metric, point = source.resource, source.metric, source.point
         labels = labels_of(resource.attributes, _labels(point.attributes))
         if bound:
             labels = with_label(labels, "le", bound)
-        about = Metric(metric.name[:TEXT_LIMIT], of.kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT])
-        series = self._store.series_of(about, part, labels)
+        metadata = Metric(
+            metric.name[:TEXT_LIMIT], source.kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT]
+        )
+        series = self._store.series_of(metadata, part, labels)
         if series is None:  # not cached, so that the next point tries again
             return None
-        if len(resource.series) >= KNOWN_LIMIT:
+        if len(resource.series) >= CACHE_LIMIT:
             resource.series.clear()
-        resource.series[metric.name, part + bound, of.attributes] = series
+        resource.series[metric.name, part + bound, source.attributes] = series
         start_ns = point.start_time_unix_nano
-        is_new = series.ring.newest_s < (0 if of.delta else start_ns / NS)  # an earlier run may have had these labels
-        if zero and of.kind is not Kind.GAUGE and is_new and 0 < start_ns < point.time_unix_nano:
+        # The series may already have points from a run before a resume.
+        is_new = series.ring.newest_s < (0 if source.delta else start_ns / NS)
+        if zero and source.kind is not Kind.GAUGE and is_new and 0 < start_ns < point.time_unix_nano:
             self._store.add(series, start_ns / NS, 0.0)
         return series
 
-    def _is_taken(self, point: Any, latest_s: float) -> bool:
+    def _accepts_point(self, point: Any, latest_s: float) -> bool:
         if point.flags & _NO_VALUE:
             return False
         if 0 < point.time_unix_nano / NS <= latest_s:
@@ -260,7 +269,7 @@ class Intake:
         key = _bytes_of(attributes)
         known = self._resources.get(key)
         if known is None:
-            if len(self._resources) >= KNOWN_LIMIT:
+            if len(self._resources) >= CACHE_LIMIT:
                 self._resources.clear()
             known = self._resources[key] = _Resource(_labels(attributes))
         return known
@@ -309,7 +318,7 @@ def _logged(attributes: Attributes) -> dict[str, float]:
     return {name: float(value) for name, value in logged.items() if isinstance(value, int | float)}
 
 
-def _refused(store: Store) -> int:
+def _rejected_count(store: Store) -> int:
     return sum(store.counts[f"dropped.{why}"] for why in ("series_limit", "time", "summary", "buckets"))
 
 
@@ -362,7 +371,7 @@ def _value(value: AnyValue) -> Value:
 # ---- buckets
 
 
-def _bounded(point: pb.HistogramDataPoint) -> dict[str, float]:
+def _explicit_buckets(point: pb.HistogramDataPoint) -> dict[str, float]:
     running, buckets = 0.0, {}
     for bound, count in zip(point.explicit_bounds, point.bucket_counts, strict=False):
         running += count
@@ -380,8 +389,8 @@ def _rescaled(point: pb.ExponentialHistogramDataPoint) -> tuple[float, Counter[i
     counts: Counter[int] = Counter()
     for index, count in enumerate(point.positive.bucket_counts, start=point.positive.offset):
         if count:
-            ours = index >> min(finer, 62) if finer >= 0 else ((index + 1) << min(-finer, 62)) - 1
-            counts[max(LOWEST, min(HIGHEST, ours))] += count
+            scaled_index = index >> min(finer, 62) if finer >= 0 else ((index + 1) << min(-finer, 62)) - 1
+            counts[max(LOWEST, min(HIGHEST, scaled_index))] += count
     return float(point.zero_count + sum(point.negative.bucket_counts)), counts
 
 

@@ -28,7 +28,7 @@ class OtlpPorts:
         self.here = self.hosts = ""
 
     async def open(self, host: str, here: str, hosts: str) -> None:
-        """Start the receiver for local processes and, if the job is running on several hosts, the one for the others.
+        """Start the OTLP receiver for local processes, and a second receiver if the job runs on other hosts too.
 
         Args:
             host: The address on which to listen for local processes.
@@ -51,15 +51,17 @@ class OtlpPorts:
         for server in self._opened:
             await server.stop(grace=0.2)
 
-    async def _open(self, host: str, before: str, tokens: tuple[str, ...], tls_token: str = "") -> int:
-        """Start a receiver on the port of the URL `before`, or else on any free port, and return the port."""
-        port = int(before.rpartition(":")[2]) if before else 0
+    async def _open(self, host: str, previous_url: str, tokens: tuple[str, ...], tls_token: str = "") -> int:
+        """Start a receiver on the port of `previous_url`, or else on any free port, and return the port."""
+        port = int(previous_url.rpartition(":")[2]) if previous_url else 0
         try:
             address = joined(host, port)
-            server, found = await serve_grpc(self._intake, address, tokens, tls_token=tls_token, host=self._job.host)
+            server, bound_port = await serve_grpc(
+                self._intake, address, tokens, tls_token=tls_token, host=self._job.host
+            )
         except ConfigurationError:
             if not port:
                 raise
             return await self._open(host, "", tokens, tls_token)
         self._opened.append(server)
-        return found
+        return bound_port

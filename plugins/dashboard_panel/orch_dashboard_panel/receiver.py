@@ -26,7 +26,7 @@ from starlette.routing import Route
 from orch_core.network import calls
 from orch_dashboard_panel.otlp import Intake, Rejected
 
-REQUEST_LIMIT = 16 * 1024 * 1024  # bytes, unpacked
+REQUEST_LIMIT = 16 * 1024 * 1024  # bytes after decompression
 PROTOBUF = "application/x-protobuf"
 
 
@@ -102,7 +102,7 @@ async def serve_grpc(
 
 def _service(intake: Intake, signal: Signal, tokens: Sequence[str]) -> Any:
     async def export(body: bytes, context: Any) -> bytes:
-        if tokens and not any(_shows(dict(context.invocation_metadata()), token) for token in tokens):
+        if tokens and not any(_has_token(dict(context.invocation_metadata()), token) for token in tokens):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the page's token as authorization: Bearer")
         try:
             return take(intake, signal, body)
@@ -113,7 +113,7 @@ def _service(intake: Intake, signal: Signal, tokens: Sequence[str]) -> Any:
     return grpc.method_handlers_generic_handler(signal.service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
 
 
-def _shows(metadata: Mapping[str, Any], token: str) -> bool:
+def _has_token(metadata: Mapping[str, Any], token: str) -> bool:
     return hmac.compare_digest(str(metadata.get("authorization", "")).encode(), f"Bearer {token}".encode())
 
 
@@ -131,7 +131,7 @@ def _post(intake: Intake, signal: Signal) -> Callable[[Request], Any]:
         if kind != PROTOBUF:
             return refusal(415, f"send {PROTOBUF} (OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf)", kind)
         try:
-            body = unpacked(await _body(request), request.headers.get("content-encoding", "identity"))
+            body = decompress(await _body(request), request.headers.get("content-encoding", "identity"))
             return Response(take(intake, signal, body), media_type=PROTOBUF)
         except TooLarge as error:
             return refusal(413, str(error), kind)
@@ -147,14 +147,14 @@ def kind_of(headers: Mapping[str, str]) -> str:
     return headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
-def refusal(code: int, sentence: str, kind: str) -> Response:
+def refusal(code: int, message: str, kind: str) -> Response:
     """Return an OTLP error response: a `google.rpc.Status` in JSON if the content type `kind` is JSON, else protobuf.
 
     OpenTelemetry's `Status` message stands in for it, because its `message` field has the same number.
     """
     if kind == "application/json":
-        return JSONResponse({"message": sentence}, code)
-    return Response(Status(message=sentence).SerializeToString(), code, media_type=PROTOBUF)
+        return JSONResponse({"message": message}, code)
+    return Response(Status(message=message).SerializeToString(), code, media_type=PROTOBUF)
 
 
 async def _body(request: Request) -> bytes:
@@ -167,7 +167,7 @@ async def _body(request: Request) -> bytes:
     return b"".join(parts)
 
 
-def unpacked(body: bytes, encoding: str) -> bytes:
+def decompress(body: bytes, encoding: str) -> bytes:
     """Decompress a gzip or deflate request body; return an uncompressed one unchanged.
 
     Raises TooLarge if it inflates beyond REQUEST_LIMIT, and Malformed for corrupt data or an unknown encoding.

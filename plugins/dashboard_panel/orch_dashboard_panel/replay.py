@@ -27,7 +27,7 @@ from orch_dashboard_panel.sqlite_storage import FILE, History, HistoryError
 from orch_dashboard_panel.store import Store
 
 INSIGHTS_S = 10  # as often as the dashboard computes them
-AT_ONCE = 600  # ticks
+BATCH_TICKS = 600  # ticks
 SUBJECTS: Final = ("orch_worker", "orch_place", "host_name", "instance", "orch_process", "orch_reason")
 
 
@@ -54,15 +54,15 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Finding]:
     ends = [recorded.points(series, -np.inf, np.inf)[0][[0, -1]] for series in recorded.series.values()]
     began_s, ended_s = float(np.min(ends)), float(np.max(ends))
     has_records = any(isinstance(rule, RecordingRule) for rule in rules.rules)  # other rules read their output at once
-    watch = Alerts(recorded, rules, alerts.ask if has_records else _BatchedQueries(began_s, tick_s).ask)
+    evaluator = Alerts(recorded, rules, alerts.ask if has_records else _BatchedQueries(began_s, tick_s).ask)
     findings, advice, ongoing = list[Finding](), dict[str, Finding](), dict[str, Finding]()
     for at_s in range(0, int(ended_s - began_s) + 1, INSIGHTS_S):
         keep_clock_offsets(recorded, Figures(recorded, began_s + at_s))
     for at_s in range(0, int(ended_s - began_s) + 1, tick_s):
-        watch.evaluate(began_s + at_s)
+        evaluator.evaluate(began_s + at_s)
         if at_s % INSIGHTS_S == 0:
-            advice = {one.id: _advised(one) for one in compute(Figures(recorded, began_s + at_s))}
-        current = {one.id: _fired(one) for one in watch.active if one.state is State.FIRING} | advice
+            advice = {one.id: _insight_finding(one) for one in compute(Figures(recorded, began_s + at_s))}
+        current = {one.id: _alert_finding(one) for one in evaluator.active if one.state is State.FIRING} | advice
         for key, one in current.items():
             if key in ongoing:
                 one.since_s = ongoing[key].since_s
@@ -75,28 +75,30 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Finding]:
 
 
 class _BatchedQueries:
-    """A cache that evaluates each rule for AT_ONCE ticks in one query, and returns the results tick by tick."""
+    """A cache that evaluates each rule for BATCH_TICKS ticks in one query, and returns the results tick by tick."""
 
     def __init__(self, began_s: float, tick_s: int) -> None:
         self._began_s, self._tick_s = began_s, tick_s
-        self._found: dict[tuple[int, int], Sequence[Row]] = {}
+        self._batches: dict[tuple[int, int], Sequence[Row]] = {}
 
     def ask(self, expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
-        part, tick = divmod(round((at_s - self._began_s) / self._tick_s), AT_ONCE)
+        part, tick = divmod(round((at_s - self._began_s) / self._tick_s), BATCH_TICKS)
         key = (id(expression), part)
-        if key not in self._found:
-            times = self._began_s + self._tick_s * (part * AT_ONCE + np.arange(AT_ONCE, dtype=np.float64))
-            self._found[key] = evaluate(expression, store, times).rows
-        here = slice(tick, tick + 1)
-        return [Row(r.labels, r.values[here], r.present[here], r.name) for r in self._found[key] if r.present[tick]]
+        if key not in self._batches:
+            times = self._began_s + self._tick_s * (part * BATCH_TICKS + np.arange(BATCH_TICKS, dtype=np.float64))
+            self._batches[key] = evaluate(expression, store, times).rows
+        column = slice(tick, tick + 1)
+        return [
+            Row(r.labels, r.values[column], r.present[column], r.name) for r in self._batches[key] if r.present[tick]
+        ]
 
 
-def _fired(alert: Alert) -> Finding:
+def _alert_finding(alert: Alert) -> Finding:
     subject = next((alert.labels[name] for name in SUBJECTS if name in alert.labels), "job")
     return Finding(alert.name, subject, alert.severity, alert.summary)
 
 
-def _advised(insight: Insight) -> Finding:
+def _insight_finding(insight: Insight) -> Finding:
     text = f"{insight.title}: {insight.evidence}. Gain: {insight.gain}. Do: {insight.action}"
     return Finding(insight.kind, insight.subject, insight.severity, text)
 
@@ -123,10 +125,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser("python -m orch_dashboard_panel.replay", description=about)
     parser.add_argument("jobs", metavar="JOB", type=Path, nargs="+", help="a job's folder, such as .orch/NAME")
     parser.add_argument("--rules", type=Path, help="your own alerts.yaml, beside the default rules")
-    given = parser.parse_args(argv)
+    args = parser.parse_args(argv)
     try:
-        rules = default_rules() + (check_file(given.rules) if given.rules else RuleFile())
-        for job in given.jobs:
+        rules = default_rules() + (check_file(args.rules) if args.rules else RuleFile())
+        for job in args.jobs:
             print(job, *lines(replay(load(job), rules)), sep="\n")
     except (RuleError, HistoryError) as error:
         print(error, file=sys.stderr)

@@ -1,4 +1,4 @@
-"""The copy of the user's last valid rule file, through which the rules reach a dashboard on another host.
+"""A copy of the user's last valid alert rule file, which is passed to a replacement dashboard on another host.
 
 Only its owner can read the copy, because a webhook's URL is a secret.
 """
@@ -11,7 +11,7 @@ FILE = "alerts-in-use.yaml"
 
 
 def read(folder: Path) -> str:
-    """Return the copy in a job's folder, or "" if there is none. Raises OSError if it is unreadable."""
+    """Return the text of the alert rules saved in a job's folder, or "" if there are none. Raises OSError."""
     try:
         return (folder / FILE).read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -19,5 +19,5 @@ def read(folder: Path) -> str:
 
 
 def write(folder: Path, text: str) -> None:
-    """Replace the copy in a job's folder atomically. Raises OSError."""
+    """Save the text of the alert rules in a job's folder, atomically. Raises OSError."""
     write_atomically(folder / FILE, text.encode(), mode=0o600, temporary=folder / f"{FILE}.new")

@@ -23,7 +23,7 @@ from orch_dashboard_panel.safe_regex import PatternError, fully_matches
 RULES_FILE = "alerts.yaml"
 SEVERITIES: Final = {"critical": 0, "warning": 1, "info": 2}  # their order on the page; a rule may use others
 DEFAULT_INTERVAL_S = 1.0
-LEAST_INTERVAL_S = 0.25
+MIN_INTERVAL_S = 0.25
 SIZE_LIMIT = 1024 * 1024  # bytes
 RULES_LIMIT = 1000
 _NAME: Final = re.compile(r"[a-zA-Z_:][a-zA-Z0-9_:]*")
@@ -118,7 +118,7 @@ class RuleBook:
         self.path = path
         self.error = ""  # why the current file is invalid, or ""
         self.rules: RuleFile = default_rules()
-        self.text = ""  # of the file from which `rules` were read
+        self.text = ""  # the text of the file from which `rules` were read
         self._seen: tuple[int, int] | None = None
 
     def poll(self) -> bool:
@@ -194,9 +194,9 @@ def read(text: str, source: str) -> RuleFile:
     if sum(len(group.rules) for group in groups) > RULES_LIMIT:
         raise RuleError(f"{source}: there may be at most {RULES_LIMIT} rules")
     inhibitions = tuple(_inhibition(table) for table in top.tables("inhibit_rules"))
-    own = top.table("x-orch")
-    receivers = tuple(_receiver(table) for table in own.tables("receivers"))
-    own.finish()
+    extensions = top.table("x-orch")
+    receivers = tuple(_receiver(table) for table in extensions.tables("receivers"))
+    extensions.finish()
     top.finish()
     return RuleFile(groups, inhibitions, receivers)
 
@@ -220,34 +220,34 @@ class _Table:
 
     def __init__(self, value: Any, where: str) -> None:
         if not isinstance(value, dict):
-            raise RuleError(f"{where}: expected a mapping, not {_shown(value)}")
-        self._left = dict(value)
+            raise RuleError(f"{where}: expected a mapping, not {_short_repr(value)}")
+        self._remaining = dict(value)
         self.where = where
 
     def error(self, message: str) -> RuleError:
         return RuleError(f"{self.where}: {message}")
 
     def has(self, key: str) -> bool:
-        return key in self._left
+        return key in self._remaining
 
     def text(self, key: str, default: str | None = None) -> str:
-        value = self._left.pop(key, default)
+        value = self._remaining.pop(key, default)
         if value is None:
             raise self.error(f"{key} is missing")
         if isinstance(value, bool) or not isinstance(value, str | int | float):
-            raise self.error(f"{key} should be a text, not {_shown(value)}")
+            raise self.error(f"{key} should be a text, not {_short_repr(value)}")
         return str(value)
 
     def flag(self, key: str, default: bool) -> bool:
-        value = self._left.pop(key, default)
+        value = self._remaining.pop(key, default)
         if not isinstance(value, bool):
-            raise self.error(f"{key} should be true or false, not {_shown(value)}")
+            raise self.error(f"{key} should be true or false, not {_short_repr(value)}")
         return value
 
     def count(self, key: str) -> int:
-        value = self._left.pop(key, 0)
+        value = self._remaining.pop(key, 0)
         if isinstance(value, bool) or not isinstance(value, int):
-            raise self.error(f"{key} should be a whole number, not {_shown(value)}")
+            raise self.error(f"{key} should be a whole number, not {_short_repr(value)}")
         return value
 
     def duration_s(self, key: str, default_s: float) -> float:
@@ -259,16 +259,16 @@ class _Table:
         return seconds(text)
 
     def texts(self, key: str) -> tuple[str, ...]:
-        value = self._left.pop(key, [])
+        value = self._remaining.pop(key, [])
         if isinstance(value, str):
             value = [value]
         if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-            raise self.error(f"{key} should be a list of texts, not {_shown(value)}")
+            raise self.error(f"{key} should be a list of texts, not {_short_repr(value)}")
         return tuple(value)
 
     def labels(self, key: str) -> dict[str, str]:
         table = self.table(key)
-        found = {name: table.text(name) for name in list(table._left)}
+        found = {name: table.text(name) for name in list(table._remaining)}
         for name, text in found.items():
             if not re.fullmatch(r"[a-zA-Z_][a-zA-Z0-9_]*", str(name)):
                 raise table.error(f"{name!r} is no name for a label: letters, digits and underscores")
@@ -279,29 +279,29 @@ class _Table:
         return found
 
     def table(self, key: str) -> "_Table":
-        value = self._left.pop(key, None)
+        value = self._remaining.pop(key, None)
         return _Table({} if value is None else value, f"{self.where}, {key}")
 
     def tables(self, key: str) -> "list[_Table]":
-        value = self._left.pop(key, None)
+        value = self._remaining.pop(key, None)
         if value is not None and not isinstance(value, list):
-            raise self.error(f"{key} should be a list, not {_shown(value)}")
+            raise self.error(f"{key} should be a list, not {_short_repr(value)}")
         return [_Table(item, f"{self.where}, {key} {k}") for k, item in enumerate(value or (), 1)]
 
     def matchers(self, key: str) -> tuple[Matcher, ...]:
         return tuple(matcher(text, f"{self.where}, {key}") for text in self.texts(key))
 
     def finish(self) -> None:
-        if self._left:
-            raise self.error(f"{next(iter(self._left))!r} is not a known key here")
+        if self._remaining:
+            raise self.error(f"{next(iter(self._remaining))!r} is not a known key here")
 
 
 def _group(table: _Table) -> Group:
     name = table.text("name")
     table.where = f"{table.where} ({name})"
     interval_s = table.duration_s("interval", 0.0) or DEFAULT_INTERVAL_S
-    if interval_s < LEAST_INTERVAL_S:
-        raise table.error(f"interval should be at least {LEAST_INTERVAL_S * 1000:g}ms")
+    if interval_s < MIN_INTERVAL_S:
+        raise table.error(f"interval should be at least {MIN_INTERVAL_S * 1000:g}ms")
     shared = table.labels("labels")
     rules = tuple(_rule(each, shared) for each in table.tables("rules"))
     group = Group(name, rules, interval_s, table.count("limit"), table.duration_s("query_offset", 0.0))
@@ -350,15 +350,15 @@ def _expression(table: _Table, query: str) -> Expression:
 
 
 def _inhibition(table: _Table) -> Inhibition:
-    made = Inhibition(table.matchers("source_matchers"), table.matchers("target_matchers"), table.texts("equal"))
-    if not made.sources or not made.targets:
+    parsed = Inhibition(table.matchers("source_matchers"), table.matchers("target_matchers"), table.texts("equal"))
+    if not parsed.sources or not parsed.targets:
         raise table.error("source_matchers and target_matchers are both needed")
     table.finish()
-    return made
+    return parsed
 
 
 def _receiver(table: _Table) -> Receiver:
-    made = Receiver(
+    parsed = Receiver(
         table.text("name"),
         table.text("webhook", ""),
         table.texts("command"),
@@ -368,15 +368,15 @@ def _receiver(table: _Table) -> Receiver:
         table.duration_s("group_interval", 10.0),
         table.duration_s("repeat_interval", 3600.0),
     )
-    if bool(made.webhook) == bool(made.command):
+    if bool(parsed.webhook) == bool(parsed.command):
         raise table.error("a receiver has either webhook or command")
-    if made.webhook and not re.match(r"https?://[^/\s]+", made.webhook):
-        raise table.error(f"webhook should be an http or https address, not {made.webhook!r}")
+    if parsed.webhook and not re.match(r"https?://[^/\s]+", parsed.webhook):
+        raise table.error(f"webhook should be an http or https address, not {parsed.webhook!r}")
     table.finish()
-    return made
+    return parsed
 
 
-def _shown(value: Any) -> str:
+def _short_repr(value: Any) -> str:
     return f"{value!r}"[:80]
 
 

@@ -4,22 +4,22 @@ from functools import lru_cache
 
 import re2
 
-RESULTS_REMEMBERED = 4096  # rules repeat their tests every second
+CACHE_SIZE = 4096  # cached match results, because rules repeat the same matches every second
 _OPTIONS = re2.Options()
 _OPTIONS.dot_nl = True
 _OPTIONS.log_errors = False
-_SHOWN = 60  # maximum length of RE2's error message
+_MESSAGE_LIMIT = 60  # maximum length of RE2's error message
 
 
 class PatternError(ValueError):
     """A regular expression is not valid RE2 syntax."""
 
 
-@lru_cache(RESULTS_REMEMBERED)
+@lru_cache(CACHE_SIZE)
 def fully_matches(pattern: str, text: str) -> bool:
     """Return whether the regular expression `pattern` matches all of `text`. Raises PatternError if it is invalid."""
     try:
         return re2.compile(pattern, _OPTIONS).fullmatch(text) is not None
     except re2.error as error:
         message = error.args[0].decode(errors="replace") if error.args else "not RE2 syntax"
-        raise PatternError(message if len(message) <= _SHOWN else f"{message[:_SHOWN]}...") from error
+        raise PatternError(message if len(message) <= _MESSAGE_LIMIT else f"{message[:_MESSAGE_LIMIT]}...") from error

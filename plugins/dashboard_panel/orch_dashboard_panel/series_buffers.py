@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 Floats: TypeAlias = NDArray[np.float64]
 
-FIRST_COLUMNS = 32
+INITIAL_CAPACITY = 32
 STAGED_LIMIT = 512
 TIME, LAST, MINIMUM, MAXIMUM, MEAN, COUNT = range(6)  # the rows of a window; raw points have the first two
 
@@ -22,14 +22,14 @@ TIME, LAST, MINIMUM, MAXIMUM, MEAN, COUNT = range(6)  # the rows of a window; ra
 class Tier:
     """A storage resolution (`width_s`) and its retention time (`kept_s`).
 
-    On disk, a series is split into chunks of `piece_s` seconds, and the newest chunk is rewritten every `seal_s`
+    On disk, a series is split into chunks of `chunk_s` seconds, and the newest chunk is rewritten every `seal_s`
     seconds. So a crash loses little, and there are few chunks: an hour of 600 series loads in a second.
     """
 
     name: str
     width_s: float  # 0: raw
     kept_s: float
-    piece_s: float
+    chunk_s: float
     seal_s: float
 
 
@@ -42,12 +42,10 @@ TIERS: Final = (RAW, *WINDOWS)
 
 
 class Columns:
-    """A growable float64 matrix whose columns are sorted by row 0 (time), appended at the back and dropped at the
-    front.
-    """
+    """A growable float64 matrix with one column per point, sorted by the timestamps in row 0."""
 
     def __init__(self, height: int) -> None:
-        self._cells: Floats = np.empty((height, FIRST_COLUMNS))
+        self._cells: Floats = np.empty((height, INITIAL_CAPACITY))
         self._begin = self._end = 0
 
     def __len__(self) -> int:
@@ -61,7 +59,7 @@ class Columns:
         """Append a copy of `columns`, which has the shape (height, n). The caller must keep the times sorted."""
         count = columns.shape[1]
         if self._end + count > self._cells.shape[1]:
-            self._make_room(count)
+            self._grow(count)
         self._cells[:, self._end : self._end + count] = columns
         self._end += count
 
@@ -83,11 +81,11 @@ class Columns:
     def keep_newest(self, count: int) -> None:
         self._begin = max(self._begin, self._end - count)
 
-    def _make_room(self, count: int) -> None:
+    def _grow(self, count: int) -> None:
         kept = self.all
-        room = np.empty((kept.shape[0], max(FIRST_COLUMNS, (len(self) + count) * 3 // 2)))
-        room[:, : len(self)] = kept
-        self._cells, self._end, self._begin = room, len(self), 0
+        grown = np.empty((kept.shape[0], max(INITIAL_CAPACITY, (len(self) + count) * 3 // 2)))
+        grown[:, : len(self)] = kept
+        self._cells, self._end, self._begin = grown, len(self), 0
 
 
 class Ring:
@@ -134,7 +132,10 @@ class Ring:
         return self._columns(tier).between(start_s, np.nextafter(end_s, -np.inf)).copy()
 
     def restore(self, tier: Tier, rows: Floats) -> None:
-        """Add data of any age in the format of :meth:`rows`, skipping the times that the tier already has."""
+        """Insert saved points or windows into one storage resolution, skipping timestamps that it already has.
+
+        `rows` has the format that :meth:`rows` returns, and may be older than the existing data.
+        """
         if not rows.shape[1]:
             return
         self._flush()
@@ -164,8 +165,8 @@ class Ring:
         """Return the median interval between the last eight raw points, or 0 if there are fewer than two."""
         self._flush()
         times = self._raw.all[TIME, -8:].tolist()
-        passed = sorted(later - earlier for earlier, later in pairwise(times))  # faster than numpy for so few
-        return passed[len(passed) // 2] if passed else 0.0
+        intervals = sorted(later - earlier for earlier, later in pairwise(times))  # faster than numpy for so few
+        return intervals[len(intervals) // 2] if intervals else 0.0
 
     def _columns(self, tier: Tier) -> Columns:
         return self._raw if tier is RAW else self._windows[WINDOWS.index(tier)]

@@ -27,10 +27,10 @@ from orch_dashboard_panel.store import (
     PHASES_LIMIT,
     SERIES_LIMIT,
     SPANS_LIMIT,
+    Chunk,
     Event,
     Logged,
     Phase,
-    Piece,
     Series,
     SeriesKey,
     Span,
@@ -42,7 +42,7 @@ VERSION = 1
 SIZE_LIMIT = 512 * 1024 * 1024  # bytes
 ROWS_LIMIT = 100_000
 STEPS_AT_ONCE = 5_000  # rows read per query, during which writers are blocked
-SHED = 0.1  # fraction of a table's time range to delete at once when the file is too large
+PRUNE_FRACTION = 0.1  # fraction of a table's time range to delete at once when the file is too large
 
 _TABLES = """
 create table if not exists series (
@@ -60,7 +60,7 @@ create index if not exists phases_start on phases (start);
 create index if not exists spans_start on spans (start);
 create index if not exists events_start on events (start);
 """
-_SHED_ORDER: Final = (  # (table, row filter), finest resolution first
+_PRUNE_ORDER: Final = (  # (table, row filter), finest resolution first
     ("chunks", "tier = 'raw'"),
     ("phases", "true"),
     *(("chunks", f"tier = '{tier.name}'") for tier in WINDOWS),
@@ -125,7 +125,7 @@ class History:
 
     def write(
         self,
-        pieces: Sequence[Piece] = (),
+        chunks: Sequence[Chunk] = (),
         phases: Sequence[Phase] = (),
         spans: Iterable[Span] = (),
         events: Iterable[Event] = (),
@@ -133,8 +133,10 @@ class History:
         """Write telemetry in one transaction, then delete old data if the size limit is exceeded."""
         with self._lock:
             with self._transaction():
-                chunks = [(self._id(p.series), p.tier.name, p.start_s, p.rows[0, -1], _packed(p.rows)) for p in pieces]
-                self._db.executemany("insert or replace into chunks values (?, ?, ?, ?, ?)", chunks)
+                chunk_rows = [
+                    (self._id(p.series), p.tier.name, p.start_s, p.rows[0, -1], _packed(p.rows)) for p in chunks
+                ]
+                self._db.executemany("insert or replace into chunks values (?, ?, ?, ?, ?)", chunk_rows)
                 if phases:
                     text = json.dumps([(p.start_s, p.end_s, p.step, p.worker, p.name) for p in phases])
                     row = (phases[0].start_s, phases[-1].start_s, zlib.compress(text.encode(), 1))
@@ -146,7 +148,7 @@ class History:
                     "insert into events values (?, ?, ?)", [(e.at_s, e.at_s, json.dumps(asdict(e))) for e in events]
                 )
                 self._trim()
-            self._shed()
+            self._prune()
 
     def write_logged(self, take: Callable[[], Sequence[Logged]]) -> None:
         """Store the per-step logged values that `take` returns. A recomputed step replaces its earlier row.
@@ -174,7 +176,7 @@ class History:
             yield
         except BaseException:
             self._db.execute("rollback")
-            self._ids.clear()  # some may be of series that were rolled back
+            self._ids.clear()  # the cache may hold ids of series that were rolled back
             raise
         self._db.execute("commit")
 
@@ -188,7 +190,7 @@ class History:
             [known] = self._db.execute(
                 "select id from series where name = ? and part = ? and labels = ?", (row[0], row[1], row[5])
             ).fetchone()
-            if len(self._ids) >= 2 * SERIES_LIMIT:  # most are of series that the store has evicted
+            if len(self._ids) >= 2 * SERIES_LIMIT:  # most cached ids belong to series that the store has evicted
                 self._ids.clear()
             self._ids[series.key] = int(known)
         return int(known)
@@ -200,16 +202,18 @@ class History:
                 f"delete from {table} where rowid <= (select max(rowid) from {table}) - ?", (self._rows_limit,)
             )
 
-    def _shed(self) -> None:
-        while self.size_bytes > self._size_limit and self._shed_oldest():
+    def _prune(self) -> None:
+        while self.size_bytes > self._size_limit and self._prune_oldest():
             pass
 
-    def _shed_oldest(self) -> bool:
-        for table, which in _SHED_ORDER:
-            oldest, newest = self._db.execute(f"select min(start), max(start) from {table} where {which}").fetchone()
+    def _prune_oldest(self) -> bool:
+        for table, condition in _PRUNE_ORDER:
+            oldest, newest = self._db.execute(
+                f"select min(start), max(start) from {table} where {condition}"
+            ).fetchone()
             if oldest is not None and newest > oldest:
-                cut_s = oldest + SHED * (newest - oldest)
-                self._db.execute(f"delete from {table} where {which} and start <= ?", (cut_s,))
+                cut_s = oldest + PRUNE_FRACTION * (newest - oldest)
+                self._db.execute(f"delete from {table} where {condition} and start <= ?", (cut_s,))
                 return True
         return False
 
@@ -224,7 +228,7 @@ class History:
             [newest_s] = self._db.execute("select max(finish) from chunks where start <= ?", (now_s,)).fetchone()
             newest_s = -np.inf if newest_s is None else float(newest_s)
             for tier in TIERS:
-                self._load_tier(store, tier, newest_s - tier.kept_s - tier.piece_s, now_s)
+                self._load_tier(store, tier, newest_s - tier.kept_s - tier.chunk_s, now_s)
             self._load_phases(store)
             store.events.extend(upgraded(Event(**json.loads(body))) for body in self._newest("events", EVENTS_LIMIT))
             store.spans.extend(Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT))
@@ -279,12 +283,12 @@ class History:
             store.restore(metric, part, pairs, tier, _unpacked(blob, 2 if tier is RAW else 6))
 
     def _load_phases(self, store: Store) -> None:
-        pieces: list[list[Phase]] = []
+        chunks: list[list[Phase]] = []
         for (blob,) in self._db.execute("select rows from phases order by start desc"):
-            pieces.append([Phase(*row) for row in json.loads(zlib.decompress(blob))])
-            if sum(map(len, pieces)) >= PHASES_LIMIT:
+            chunks.append([Phase(*row) for row in json.loads(zlib.decompress(blob))])
+            if sum(map(len, chunks)) >= PHASES_LIMIT:
                 break
-        store.restore_phases([phase for piece in reversed(pieces) for phase in piece])
+        store.restore_phases([phase for chunk in reversed(chunks) for phase in chunk])
 
     def _newest(self, table: str, limit: int) -> list[str]:
         found = self._db.execute(f"select body from {table} order by start desc limit {limit}").fetchall()
@@ -292,46 +296,45 @@ class History:
 
 
 class EarlierRuns:
-    """The histories of the earlier runs that a job resumed, with which charts cover the whole training.
+    """A reader of the telemetry that a job recorded before it was resumed, so that charts cover the whole training.
 
-    `runs` are their folders, newest first. Unreadable files are skipped.
+    `runs` are the folders of the earlier runs, newest first. Unreadable files are skipped.
     """
 
     def __init__(self, runs: Sequence[Path]) -> None:
         self._runs = runs
 
     def load(self, store: Store, resumed_s: float, now_s: float) -> None:
-        """Add the telemetry of all earlier runs to `store`, which may be receiving that of the current run."""
-        for kept in _opened(self._runs):
-            kept.load(earlier := Store(), resumed_s)
+        """Add the telemetry of all earlier runs to `store`, which may already be receiving live telemetry."""
+        for history in _open_histories(self._runs):
+            history.load(earlier := Store(), resumed_s)
             earlier.seal(resumed_s, force=True)  # a run's last minutes are saved only as raw points, which expire
             for series in earlier.series.values():
                 series.ring.forget(now_s)
             store.prepend(earlier)
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:
-        return [phase for kept in _opened(reversed(self._runs)) for phase in kept.phases(start_s, end_s)]
+        return [phase for history in _open_histories(reversed(self._runs)) for phase in history.phases(start_s, end_s)]
 
     def logged_names(self) -> list[str]:
-        return [name for kept in _opened(reversed(self._runs)) for name in kept.logged_names()]
+        return [name for history in _open_histories(reversed(self._runs)) for name in history.logged_names()]
 
     def logged(self, start_s: float, end_s: float, until: int | None) -> Iterator[Logged]:
-        """Yield the logged values of the earlier runs' steps that ended between `start_s` and `end_s`, oldest run
-        first.
+        """Yield the values that earlier runs logged between `start_s` and `end_s`, step by step, oldest run first.
 
         Each run is cut off before the first step that a later run logged. `until` is the first step that the current
         run logged, if any.
         """
         limits = []
-        for kept in _opened(self._runs):
+        for history in _open_histories(self._runs):
             limits.append(until)
-            until = min((step for step in (kept.first_logged(), until) if step is not None), default=None)
-        for kept in _opened(reversed(self._runs)):
+            until = min((step for step in (history.first_logged(), until) if step is not None), default=None)
+        for history in _open_histories(reversed(self._runs)):
             limit = limits.pop()
-            yield from (row for row in kept.logged(start_s, end_s) if limit is None or row.step < limit)
+            yield from (row for row in history.logged(start_s, end_s) if limit is None or row.step < limit)
 
 
-def _opened(runs: Iterable[Path]) -> Iterator[History]:
+def _open_histories(runs: Iterable[Path]) -> Iterator[History]:
     """Open, yield and close the history of each run in turn, skipping missing and unreadable ones."""
     for run in runs:
         if (run / FILE).exists():

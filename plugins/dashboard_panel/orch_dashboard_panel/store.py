@@ -19,8 +19,9 @@ from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.series_buffers import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
 
 SERIES_LIMIT = 50_000
-CROWDED, SILENT_S = 0.8, 600.0  # beyond this share of the limit, series that are silent for so long make way
-WIDE = 64  # in a large job, a metric with more current series than this keeps only its last hour
+# Once the store holds this fraction of its series limit, it evicts series that have had no point for this long.
+EVICTION_THRESHOLD, EVICTION_IDLE_S = 0.8, 600.0
+HIGH_CARDINALITY = 64  # in a large job, a metric with more current series than this keeps only its last hour
 PHASES_LIMIT = 300_000  # 40 B each; ten minutes of 8 workers at 10 steps/s
 UNSAVED_PHASES_LIMIT = 100_000
 UNSAVED_LOGGED_LIMIT = 100_000
@@ -28,8 +29,8 @@ SPANS_LIMIT = 10_000
 EVENTS_LIMIT = 5_000
 NAMES_LIMIT = 10_000  # distinct worker and phase names
 MISSED_INTERVALS = 3  # missed exports after which a series is stale, and queries omit its last value
-STALE_AFTER_S = (5.0, 300.0)  # at least, at most
-STALE_UNKNOWN_S = 10.0  # for a series with one point, whose sender has more likely died than is slow to report
+STALE_AFTER_S = (5.0, 300.0)  # the lower and upper bound of the time after which a series is stale
+STALE_UNKNOWN_S = 10.0  # for a series with only one point, whose export interval is unknown
 PHASES: Final = frozenset({"step", "data", "compute", "forward", "backward", "sync", "optimizer", "wait"})
 
 Value: TypeAlias = str | int | float | bool
@@ -47,7 +48,7 @@ class Series:
     ring: Ring = field(default_factory=Ring)
     accumulated: float = 0.0  # running total of delta points
     sealed: dict[Tier, float] = field(default_factory=dict)  # per tier: end of the time range already sealed
-    name: str = ""  # dotted
+    name: str = ""  # the OpenTelemetry name, such as orch.train.loss
     prometheus: str = ""
 
     def __post_init__(self) -> None:
@@ -82,7 +83,7 @@ class Logged:
     """The values that the script logged in one step, averaged over the step's batch."""
 
     step: int
-    at_s: float  # when it ended
+    at_s: float  # when the step ended
     values: Mapping[str, float]
 
 
@@ -113,8 +114,8 @@ class Event:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """A chunk of one series as stored on disk: its data between two consecutive multiples of `tier.piece_s`."""
+class Chunk:
+    """A chunk of one series as stored on disk: its data between two consecutive multiples of `tier.chunk_s`."""
 
     series: Series
     tier: Tier
@@ -231,16 +232,17 @@ class Store:
             return series.ring.between(start_s, end_s, row)
 
     def metrics(self) -> dict[Metric, int]:
-        """Return the number of series of each metric. A metric has the longest description of its sources."""
+        """Return the number of series of each metric.
+
+        If senders describe a metric differently, the longest text is used.
+        """
         with self.lock:
             metrics = sorted((series.metric for series in self.series.values()), key=lambda one: len(one.description))
         described = {(one.name, one.kind, one.unit): one for one in metrics}
         return dict(Counter(described[one.name, one.kind, one.unit] for one in metrics))
 
     def phases(self, start_s: float, end_s: float, name: str | None = None) -> list[Phase]:
-        """Return the phases that start between `start_s` and `end_s`, oldest first, optionally only those called
-        `name`.
-        """
+        """Return the step phases that start between `start_s` and `end_s`, oldest first. `name` filters by phase."""
         with self.lock:
             found = self._phases.between(start_s, end_s)
             rows = (found if name is None else found[:, found[4] == self._phase_names.number(name)]).T.tolist()
@@ -248,7 +250,10 @@ class Store:
         return [Phase(start, end, int(step), text(worker), text(name)) for start, end, step, worker, name in rows]
 
     def phase_columns(self, start_s: float, end_s: float, limit: int) -> tuple[Floats, dict[int, str]]:
-        """Return the newest `limit` of :meth:`phases` with a row for each field, and the names that numbers replace."""
+        """Return the newest `limit` step phases of a period as an array, with a table that decodes the names in it.
+
+        The array's rows are start, end, step, worker and phase name. Workers and phase names are encoded as numbers.
+        """
         with self.lock:
             found = self._phases.between(start_s, end_s)[:, -limit:].copy()
         numbers = np.flatnonzero(np.bincount(found[3:].astype(np.intp).ravel())).tolist()
@@ -275,30 +280,31 @@ class Store:
 
     # ---- persistence
 
-    def seal(self, until_s: float, *, force: bool = False, is_large: bool = False) -> list[Piece]:
+    def seal(self, until_s: float, *, force: bool = False, is_large: bool = False) -> list[Chunk]:
         """Downsample the data up to `until_s`, drop expired points, and return the chunks that must be written to disk.
 
         With `force`, also seal the tiers whose `seal_s` has not elapsed. The lock is taken for one series at a time, so
-        this can run in a background thread. With `is_large`, metrics with more than `WIDE` series are not downsampled.
+        this can run in a background thread. With `is_large`, metrics with more than `HIGH_CARDINALITY` series are not
+        downsampled.
         """
         with self.lock:
-            everything = list(self.series.values())
-        pieces: list[Piece] = []
-        widths = Counter(series.name for series in everything if series.ring.newest_s > until_s - RAW.piece_s)
-        for series in everything:
-            is_wide = is_large and widths[series.name] > WIDE
+            all_series = list(self.series.values())
+        chunks: list[Chunk] = []
+        cardinalities = Counter(series.name for series in all_series if series.ring.newest_s > until_s - RAW.chunk_s)
+        for series in all_series:
+            has_high_cardinality = is_large and cardinalities[series.name] > HIGH_CARDINALITY
             with self.lock:
-                pieces += _seal(series, (RAW,) if is_wide else TIERS, until_s, force=force)
+                chunks += _seal(series, (RAW,) if has_high_cardinality else TIERS, until_s, force=force)
                 series.ring.forget(until_s)
         self._evict(until_s)
-        return pieces
+        return chunks
 
     def _evict(self, now_s: float) -> None:
         with self.lock:
-            if (surplus := len(self.series) - int(CROWDED * self._series_limit)) <= 0:
+            if (surplus := len(self.series) - int(EVICTION_THRESHOLD * self._series_limit)) <= 0:
                 return
-            silent = [series for series in self.series.values() if series.ring.newest_s < now_s - SILENT_S]
-            if evicted := {*sorted(silent, key=lambda series: series.ring.newest_s)[:surplus]}:
+            idle = [series for series in self.series.values() if series.ring.newest_s < now_s - EVICTION_IDLE_S]
+            if evicted := {*sorted(idle, key=lambda series: series.ring.newest_s)[:surplus]}:
                 self.series = {key: one for key, one in self.series.items() if one not in evicted}
                 self._by_name = {name: [s for s in named if s not in evicted] for name, named in self._by_name.items()}
                 self.evictions += 1
@@ -328,7 +334,7 @@ class Store:
             series = self.series_of(metric, part, labels)
             if series is not None and rows.shape[1]:
                 series.ring.restore(tier, rows)
-                series.sealed[tier] = _behind(tier, float(rows[TIME, -1]))
+                series.sealed[tier] = _next_seal_start(tier, float(rows[TIME, -1]))
                 if series.metric.kind is not Kind.GAUGE:
                     series.accumulated = float(series.ring.newest)
 
@@ -342,7 +348,10 @@ class Store:
                 self.counts["phases"] += len(rows)
 
     def prepend(self, earlier: "Store") -> None:
-        """Add the telemetry of an earlier run, leaving half of the series limit to this one. Training comes first."""
+        """Add the telemetry that the job recorded before it was resumed.
+
+        Half of the series limit stays reserved for the current run. Training metrics are added first, so that they fit.
+        """
         for old in sorted(earlier.series.values(), key=lambda one: "orch.train." not in one.name):
             with self.lock:
                 has_room = old.key in self.series or len(self.series) < self._series_limit // 2
@@ -361,7 +370,7 @@ class Store:
             self.events = deque([*earlier.events, *self.events], EVENTS_LIMIT)
 
 
-def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool) -> Iterable[Piece]:
+def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool) -> Iterable[Chunk]:
     for tier in tiers:
         start_s = series.sealed.get(tier, -np.inf)
         end_s = until_s if tier is RAW else until_s // tier.width_s * tier.width_s
@@ -370,22 +379,22 @@ def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool)
         if tier in WINDOWS:
             series.ring.seal(tier, start_s, end_s)
         series.sealed[tier] = end_s
-        yield from _pieces(series, tier, start_s, end_s)
+        yield from _chunks(series, tier, start_s, end_s)
 
 
-def _pieces(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterable[Piece]:
+def _chunks(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterable[Chunk]:
     """Yield the on-disk chunks that have points in [start_s, end_s), each from its own start up to at most `end_s`."""
     new = series.ring.rows(tier, start_s, end_s)
     if not new.shape[1]:
         return
-    first, last = new[TIME, 0] // tier.piece_s, new[TIME, -1] // tier.piece_s
+    first, last = new[TIME, 0] // tier.chunk_s, new[TIME, -1] // tier.chunk_s
     for number in np.arange(first, last + 1):
-        begin_s = float(number * tier.piece_s)
-        rows = series.ring.rows(tier, begin_s, min(begin_s + tier.piece_s, end_s))
+        begin_s = float(number * tier.chunk_s)
+        rows = series.ring.rows(tier, begin_s, min(begin_s + tier.chunk_s, end_s))
         if rows.shape[1]:
-            yield Piece(series, tier, begin_s, rows)
+            yield Chunk(series, tier, begin_s, rows)
 
 
-def _behind(tier: Tier, newest_s: float) -> float:
-    """Return the time from which sealing continues, given that the tier's last saved point is at `newest_s`."""
+def _next_seal_start(tier: Tier, newest_s: float) -> float:
+    """Return the time at which a tier's unsaved data begins, given that its last saved point is at `newest_s`."""
     return float(np.nextafter(newest_s, np.inf)) if tier is RAW else (newest_s // tier.width_s + 1) * tier.width_s

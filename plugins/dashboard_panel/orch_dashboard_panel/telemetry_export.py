@@ -14,7 +14,7 @@ from orch_dashboard_panel.store import Logged, Series, Store
 from orch_jobs.export import csv_lines
 
 BYTE_ORDER_MARK = "\ufeff"  # without it, spreadsheets assume a legacy encoding instead of UTF-8
-ROWS_AT_ONCE = 5000
+BATCH_ROWS = 5000
 
 
 def iso(at_s: float) -> str:
@@ -30,8 +30,8 @@ def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float)
         labels = dict(series.labels)
         cells = [series.name, *(labels.get(key, "") for key in keys)]
         times, values = store.points(series, start_s, end_s)
-        for begin in range(0, len(times), ROWS_AT_ONCE):
-            piece = slice(begin, begin + ROWS_AT_ONCE)
+        for begin in range(0, len(times), BATCH_ROWS):
+            piece = slice(begin, begin + BATCH_ROWS)
             points = zip(times[piece].tolist(), values[piece].tolist(), strict=True)
             yield csv_lines([iso(at), f"{at:.6f}", *cells, value] for at, value in points)
 
@@ -56,18 +56,18 @@ def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float
     yield b"}"
 
 
-def steps_as_csv(found: Iterable[Logged], names: Sequence[str]) -> Iterator[str]:
+def steps_as_csv(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[str]:
     """Yield CSV text with one row per step: step, time, and a column per name. Missing values are empty cells."""
     yield csv_lines([["step", "time", *map(column, names)]])
-    for some in batched(found, ROWS_AT_ONCE):
-        yield csv_lines([one.step, iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in some)
+    for batch in batched(steps, BATCH_ROWS):
+        yield csv_lines([one.step, iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in batch)
 
 
-def steps_as_json(found: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
+def steps_as_json(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
     """Yield JSON Lines with one object per step: step, time, and a key per name."""
-    for some in batched(found, ROWS_AT_ONCE):
+    for batch in batched(steps, BATCH_ROWS):
         rows = (
-            {"step": one.step, "time": iso(one.at_s), **{column(n): one.values.get(n) for n in names}} for one in some
+            {"step": one.step, "time": iso(one.at_s), **{column(n): one.values.get(n) for n in names}} for one in batch
         )
         yield b"".join(orjson.dumps(row) + b"\n" for row in rows)
 
@@ -77,10 +77,10 @@ def column(name: str) -> str:
     return f"logged_{name}" if name in ("step", "time") else name
 
 
-def batched(found: Iterable[Logged], size: int) -> Iterator[list[Logged]]:
-    left = iter(found)
-    while some := list(islice(left, size)):
-        yield some
+def batched(steps: Iterable[Logged], size: int) -> Iterator[list[Logged]]:
+    remaining = iter(steps)
+    while batch := list(islice(remaining, size)):
+        yield batch
 
 
 def _cell(value: float | None) -> float | None:

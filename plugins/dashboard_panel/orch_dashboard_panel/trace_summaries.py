@@ -1,4 +1,4 @@
-"""Summaries that are each built from the spans of one trace.
+"""Summaries of recoveries and checkpoints, each built from the spans of one trace.
 
 A recovery has its cause and the duration of each part. A checkpoint has its step, copy time, write time and outcome.
 """
@@ -24,7 +24,7 @@ def incidents(spans: Iterable[Span]) -> list[dict[str, Any]]:
 
 
 def checkpoints(spans: Iterable[Span]) -> list[dict[str, Any]]:
-    """Return one row per checkpoint found in `spans`, newest first. Durations are the maximum over all members."""
+    """Return one row per checkpoint found in `spans`, newest first. Durations are the maximum over all workers."""
     return _summaries((span for span in spans if span.name in (CHECKPOINT, COPY, WRITE)), CHECKPOINT, _checkpoint)
 
 
@@ -40,26 +40,26 @@ def _summaries(
 
 
 def _incident(trace: str, spans: list[Span]) -> dict[str, Any]:
-    whole = max((span for span in spans if span.name == RECOVERY), key=lambda span: span.end_s - span.start_s)
-    own = [s for s in spans if s.name in PARTS and (s.parent == whole.id or s.resource == whole.resource)]
-    parts = {name: _lasted(own or spans, name) for name in PARTS}
+    recovery = max((span for span in spans if span.name == RECOVERY), key=lambda span: span.end_s - span.start_s)
+    own = [s for s in spans if s.name in PARTS and (s.parent == recovery.id or s.resource == recovery.resource)]
+    parts = {name: _longest_interval(own or spans, name) for name in PARTS}
     return {
         "trace": trace,
-        "start_s": whole.start_s,
-        "end_s": whole.end_s,
-        "duration_s": whole.end_s - whole.start_s,
+        "start_s": recovery.start_s,
+        "end_s": recovery.end_s,
+        "duration_s": recovery.end_s - recovery.start_s,
         "lost": sorted(
             {str(s.attributes["orch.worker"]) for s in spans if s.name == DEATH and "orch.worker" in s.attributes}
         ),
         "reason": next((str(s.attributes.get("orch.reason", "")) for s in spans if s.name == VIEW), ""),
-        "told_by": whole.resource.get("orch.worker", ""),
-        "attributes": dict(whole.attributes),
+        "told_by": recovery.resource.get("orch.worker", ""),
+        "attributes": dict(recovery.attributes),
         "parts": parts,
         "spans": len(spans),
     }
 
 
-def _lasted(spans: Iterable[Span], name: str) -> dict[str, float] | None:
+def _longest_interval(spans: Iterable[Span], name: str) -> dict[str, float] | None:
     named = [span for span in spans if span.name == name]
     if not named:
         return None

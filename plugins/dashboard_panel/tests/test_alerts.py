@@ -57,7 +57,7 @@ class Rig:
         changed = self.alerts.evaluate(self.now_s)
         return [(t.alert.name, t.state.value) for t in changed]
 
-    def told(self) -> list[tuple[str, int, int]]:
+    def notifications(self) -> list[tuple[str, int, int]]:
         due = self.grouping.due(self.alerts, self.now_s)
         return [(n.alertname, len(n.firing), len(n.resolved)) for n in due]
 
@@ -80,12 +80,12 @@ def test_a_short_rise_is_pending_only_and_keep_firing_for_bridges_a_dip() -> Non
     assert rig.alerts.active[0].state is State.FIRING
 
 
-def _restarted(rig: Rig, away_s: float, rules: str = RULES) -> Rig:
-    """Simulate a dashboard restart: return a new rig, `away_s` later, with the saved alerts restored."""
+def _restarted(rig: Rig, downtime_s: float, rules: str = RULES) -> Rig:
+    """Simulate a dashboard restart: return a new rig, `downtime_s` later, with the saved alerts restored."""
     later = Rig(rules)
-    later.now_s = rig.now_s + away_s
-    kept_s = later.alerts.resume([body for _, body in rig.alerts.kept(rig.now_s)], later.now_s)
-    later.grouping.resume(later.alerts, kept_s)
+    later.now_s = rig.now_s + downtime_s
+    saved_s = later.alerts.resume([body for _, body in rig.alerts.kept(rig.now_s)], later.now_s)
+    later.grouping.resume(later.alerts, saved_s)
     return later
 
 
@@ -102,55 +102,55 @@ def test_a_restart_neither_ends_nor_repeats_an_alert() -> None:
     assert [later.second(w0=5) for _ in range(3)] == [[], [], [("Hot", "resolved")]]
 
 
-def test_a_restart_tells_nobody_again_what_was_told_before() -> None:
+def test_a_restart_does_not_resend_notifications() -> None:
     rig = Rig()
     for _ in range(10):
         rig.second(w0=20)
     later = _restarted(rig, 10)
-    told = []
+    notifications = []
     for _ in range(60):
         later.second(w0=20)
-        told += later.told()
-    assert told == [("Hot", 1, 0)], "repeated after a minute, as ever"
+        notifications += later.notifications()
+    assert notifications == [("Hot", 1, 0)], "repeated after a minute, as ever"
     for _ in range(10):
         later.second(w0=5)
-        told += later.told()
-    assert told[1:] == [("Hot", 0, 1)], "that it is over is news"
+        notifications += later.notifications()
+    assert notifications[1:] == [("Hot", 0, 1)], "the resolution is sent"
 
 
-def test_what_has_just_begun_to_fire_before_a_restart_is_told_after_it() -> None:
+def test_an_alert_that_fired_just_before_a_restart_is_sent_afterwards() -> None:
     rig = Rig()
     for _ in range(3):
         rig.second(w0=20)
     later = _restarted(rig, 5)
     later.second(w0=20)
-    assert later.told() == []
+    assert later.notifications() == []
     later.second(w0=20)
-    assert later.told() == [("Hot", 1, 0)]
+    assert later.notifications() == [("Hot", 1, 0)]
 
 
-def test_time_that_nobody_watched_does_not_count_for_a_pending_alert() -> None:
+def test_downtime_does_not_count_for_a_pending_alert() -> None:
     rig = Rig()
     rig.second(w0=20)
     later = _restarted(rig, 60)
     assert [later.second(w0=20), later.second(w0=20)] == [[], [("Hot", "firing")]]
     fresh = Rig()
-    assert [fresh.second(w0=20), fresh.second(w0=20)] == [[], []], "without what was kept it begins anew"
+    assert [fresh.second(w0=20), fresh.second(w0=20)] == [[], []], "without saved alerts the wait restarts"
 
 
 @pytest.mark.parametrize(
-    ("away_s", "rules"),
+    ("downtime_s", "rules"),
     [(3700, RULES), (60, RULES.replace("heat > 10\n", "heat > 11\n"))],
     ids=["too long", "another rule"],
 )
-def test_what_is_too_old_or_of_another_rule_is_forgotten(away_s: float, rules: str) -> None:
+def test_a_saved_alert_is_dropped_if_it_is_too_old_or_its_rule_has_changed(downtime_s: float, rules: str) -> None:
     rig = Rig()
     rig.second(w0=20)
     assert rig.alerts.active
-    assert _restarted(rig, away_s, rules).alerts.active == []
+    assert _restarted(rig, downtime_s, rules).alerts.active == []
 
 
-def test_a_rules_state_is_that_of_its_gravest_alert() -> None:
+def test_a_rule_is_firing_if_any_of_its_alerts_is_firing() -> None:
     rig = Rig()
     states = []
     for heats in ({"w0": 5}, {"w0": 20}, {"w0": 20}, {"w0": 20, "w1": 20}, {"w0": 20, "w1": 20}):
@@ -189,45 +189,45 @@ def test_a_silence_mutes_while_it_lasts_and_survives_as_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("matchers", "ends", "said"),
+    ("matchers", "ends", "message"),
     [([], 1, "needs a matcher"), (["x"], 1, "not a valid matcher"), (["a=b"], 0, "end after")],
 )
-def test_a_silence_that_means_nothing_is_refused(matchers: list[str], ends: int, said: str) -> None:
-    with pytest.raises(RuleError, match=said):
+def test_an_invalid_silence_is_refused(matchers: list[str], ends: int, message: str) -> None:
+    with pytest.raises(RuleError, match=message):
         Rig().alerts.silence(matchers, T0, T0 + ends, "", "")
 
 
 def test_many_alerts_of_one_name_are_one_notification() -> None:
     rig = Rig()
     heats = {f"w{k}": 20.0 for k in range(50)}
-    told = []
+    notifications = []
     for _ in range(6):
         rig.second(**heats)
-        told += rig.told()
-    assert told == [("Hot", 50, 0)]
+        notifications += rig.notifications()
+    assert notifications == [("Hot", 50, 0)]
     for _ in range(60):
         rig.second(**heats)
-        told += rig.told()
-    assert told == [("Hot", 50, 0), ("Hot", 50, 0)], "repeated after a minute"
+        notifications += rig.notifications()
+    assert notifications == [("Hot", 50, 0), ("Hot", 50, 0)], "repeated after a minute"
     for _ in range(8):
         rig.second(**dict.fromkeys(heats, 1.0))
-        told += rig.told()
-    assert told[2:] == [("Hot", 0, 50)]
+        notifications += rig.notifications()
+    assert notifications[2:] == [("Hot", 0, 50)]
     for _ in range(80):
         rig.second(**dict.fromkeys(heats, 1.0))
-        assert rig.told() == []
+        assert rig.notifications() == []
 
 
-def test_who_comes_later_is_told_after_the_group_interval() -> None:
+def test_a_later_alert_is_sent_after_the_group_interval() -> None:
     rig = Rig()
-    told = []
+    notifications = []
     for second in range(12):
         rig.second(w0=20, **({"w1": 20.0} if second > 3 else {}))
-        told += [(second, *news) for news in rig.told()]
-    assert told == [(3, "Hot", 1, 0), (8, "Hot", 2, 0)]
+        notifications += [(second, *notification) for notification in rig.notifications()]
+    assert notifications == [(3, "Hot", 1, 0), (8, "Hot", 2, 0)]
 
 
-def test_what_somebody_has_seen_is_told_to_nobody_else() -> None:
+def test_an_acknowledged_alert_sends_no_notifications() -> None:
     rig = Rig()
     for _ in range(3):
         rig.second(w0=20)
@@ -235,10 +235,10 @@ def test_what_somebody_has_seen_is_told_to_nobody_else() -> None:
     assert rig.alerts.acknowledge(rig.alerts.active[0].id, "me") is rig.alerts.active[0]
     for _ in range(5):
         rig.second(w0=20)
-        assert rig.told() == []
+        assert rig.notifications() == []
 
 
-def test_other_rules_keep_the_alerts_of_those_that_are_the_same() -> None:
+def test_replacing_the_rules_keeps_the_alerts_of_unchanged_rules() -> None:
     rig = Rig()
     for _ in range(3):
         rig.second(w0=200)
@@ -246,7 +246,7 @@ def test_other_rules_keep_the_alerts_of_those_that_are_the_same() -> None:
     assert [(a.name, a.state.value) for a in rig.alerts.active] == [("Hot", "firing")]
 
 
-def test_a_rule_that_fails_says_so_and_resolves_nothing() -> None:
+def test_a_failing_rule_reports_its_error_and_resolves_no_alert() -> None:
     failing = "groups: [{name: g, rules: [{alert: A, expr: 'heat > 1 and on (x) (heat / on (x) heat)'}]}]"
     rig = Rig(failing)
     rig.second(w0=20)
@@ -279,24 +279,24 @@ def test_a_group_with_an_offset_looks_into_the_past() -> None:
     [({}, 14695981039346656037), ({"name": "garland, briggs", "fear": "love is not enough"}, 5799056148416392346)],
 )
 def test_a_fingerprint_is_that_of_prometheus(labels: dict[str, str], expected: int) -> None:
-    """prometheus/common, model/signature_test.go."""
+    """The expected values are from model/signature_test.go in prometheus/common."""
     assert int(fingerprint(labels), 16) == expected
 
 
-def test_a_notification_has_all_that_alertmanagers_has() -> None:
-    """Alertmanager, "webhook_config": the fields of its JSON."""
+def test_a_notification_has_all_fields_of_alertmanagers_format() -> None:
+    """The fields are listed under "webhook_config" in Alertmanager's documentation."""
     rig = Rig(RULES.replace("summary:", "about: heat, summary:"))
     while not (due := rig.grouping.due(rig.alerts, rig.now_s)):
         rig.second(w0=20, w1=30)
-    told = due[0].to_json("http://localhost:8080/")
-    assert told.keys() == {
+    payload = due[0].to_json("http://localhost:8080/")
+    assert payload.keys() == {
         *("version", "groupKey", "truncatedAlerts", "status", "receiver", "groupLabels", "commonLabels"),
         *("commonAnnotations", "externalURL", "alerts"),
     }
-    assert told["commonLabels"] == {"alertname": "Hot", "severity": "warning"}
-    assert told["commonAnnotations"] == {"about": "heat"}
-    assert told["externalURL"] == "http://localhost:8080"
-    alert = told["alerts"][0]
+    assert payload["commonLabels"] == {"alertname": "Hot", "severity": "warning"}
+    assert payload["commonAnnotations"] == {"about": "heat"}
+    assert payload["externalURL"] == "http://localhost:8080"
+    alert = payload["alerts"][0]
     fields = {"status", "labels", "annotations", "startsAt", "endsAt", "generatorURL", "fingerprint"}
     assert fields <= alert.keys()
     assert alert["generatorURL"] == "http://localhost:8080/#explore/heat%20%3E%2010"
@@ -332,7 +332,7 @@ def test_a_command_gets_alertmanagers_json(run: Callable[..., Any], tmp_path: Pa
     assert alert["startsAt"].endswith("Z")
 
 
-def test_a_webhook_is_posted_to_and_its_failure_is_known(
+def test_a_webhook_receives_posts_and_its_failures_are_recorded(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")  # must be bypassed for a local webhook

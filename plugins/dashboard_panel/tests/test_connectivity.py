@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Pa
 from orch_core.contracts.ids import CoordinatorId, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_dashboard_panel.connectivity import NetworkPartition, lasting, partitions, reach
+from orch_dashboard_panel.connectivity import NetworkPartition, open_partitions, partitions, reach
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Store
 from orch_runtime.protocol.leader import partitions as protocol
@@ -28,7 +28,7 @@ def worker(name: str, state: str = "member", **more: Any) -> dict[str, Any]:
     return {"id": name, "state": state, "unreachable": [], "reached": [], **more}
 
 
-def told(**metrics: dict[str, float]) -> Store:
+def store_with(**metrics: dict[str, float]) -> Store:
     """Return a store with one fresh point per metric and worker."""
     store = Store(clock=lambda: NOW)
     for metric, values in metrics.items():
@@ -39,13 +39,13 @@ def told(**metrics: dict[str, float]) -> Store:
     return store
 
 
-def heard(**ages: float) -> Store:
-    everybody = {A: 0.1, B: 0.1, C: 0.1, **{f"{name}.1": age for name, age in ages.items()}}
-    return told(orch_worker_heartbeat_age=everybody, orch_view_number=dict.fromkeys(everybody, 5))
+def store_with_heartbeats(**ages: float) -> Store:
+    all_ages = {A: 0.1, B: 0.1, C: 0.1, **{f"{name}.1": age for name, age in ages.items()}}
+    return store_with(orch_worker_heartbeat_age=all_ages, orch_view_number=dict.fromkeys(all_ages, 5))
 
 
-def test_where_nobody_complains_everybody_hears_everybody() -> None:
-    found = reach(status(worker(A), worker(B)), heard(), NOW)
+def test_all_links_are_up_if_no_process_reports_a_problem() -> None:
+    found = reach(status(worker(A), worker(B)), store_with_heartbeats(), NOW)
     assert (found.nodes, found.cut, found.unknown) == (("c1", A, B), {}, ())
 
 
@@ -55,15 +55,15 @@ def event(at_s: float, name: str, ends: str, **more: float) -> Event:
     )
 
 
-def test_one_direction_is_told_of_alone() -> None:
-    found = reach(status(worker(A, unreachable=[B]), worker(B)), heard(), NOW)
+def test_a_one_way_failure_cuts_only_that_direction() -> None:
+    found = reach(status(worker(A, unreachable=[B]), worker(B)), store_with_heartbeats(), NOW)
     assert list(found.cut) == [(A, B)]
     assert found.unknown == ()
 
 
-def test_a_pair_that_the_leader_counts_is_cut_both_ways_unless_one_has_said_which() -> None:
+def test_a_partition_cuts_both_directions_unless_a_worker_reports_the_direction() -> None:
     open_pair = event(NOW - 3, "orch.partition", "w0,w1")
-    store = heard()
+    store = store_with_heartbeats()
     store.add_event(open_pair)
     both = status(worker(A), worker(B), partitions=[{"ends": ["w0", "w1"], "since": NOW - 3}])
     assert set(reach(both, store, NOW).cut) == {(A, B), (B, A)}
@@ -71,34 +71,34 @@ def test_a_pair_that_the_leader_counts_is_cut_both_ways_unless_one_has_said_whic
     assert set(reach(one, store, NOW).cut) == {(A, B)}
 
 
-def test_who_waits_says_who_has_answered_and_nobody_knows_the_way_back() -> None:
-    found = reach(status(worker(A), worker(B), worker("w2.2", "ready", reached=[A])), heard(), NOW)
+def test_a_waiting_workers_unanswered_probe_cuts_one_direction_and_leaves_the_other_unknown() -> None:
+    found = reach(status(worker(A), worker(B), worker("w2.2", "ready", reached=[A])), store_with_heartbeats(), NOW)
     assert set(found.cut) == {("w2.2", B)}
     assert (B, "w2.2") in found.unknown
     assert not {(A, "w2.2"), ("w2.2", A)} & {*found.cut, *found.unknown}
 
 
-def test_the_leader_hears_nothing_of_one_and_what_that_one_hears_nobody_knows() -> None:
-    found = reach(status(worker(A), worker(B)), heard(w1=2.5), NOW)
+def test_missed_heartbeats_cut_the_link_to_the_leader_and_leave_the_reverse_link_unknown() -> None:
+    found = reach(status(worker(A), worker(B)), store_with_heartbeats(w1=2.5), NOW)
     assert list(found.cut) == [("c1", B)]
     assert found.unknown == ((B, "c1"),)
 
 
-def test_one_that_keeps_an_old_view_does_not_hear_the_leader() -> None:
-    store = told(orch_worker_heartbeat_age={A: 0.1, B: 0.1}, orch_view_number={A: 5, B: 4})
+def test_an_outdated_view_cuts_the_link_from_the_leader() -> None:
+    store = store_with(orch_worker_heartbeat_age={A: 0.1, B: 0.1}, orch_view_number={A: 5, B: 4})
     job = status(worker(A), worker(B))
     assert reach(job, store, NOW).cut == {(B, "c1"): "it still uses the old view 4"}
     assert reach({**job, "started_at": NOW - 11}, store, NOW).cut == {}  # it may just not have reported yet
 
 
-def test_without_figures_nothing_is_claimed_of_the_leader() -> None:
+def test_the_leaders_links_are_unknown_without_metrics() -> None:
     found = reach(status(worker(A)), Store(clock=lambda: NOW), NOW)
     assert set(found.unknown) == {("c1", A), (A, "c1")}
     assert reach({"status": "starting"}, Store(), NOW).nodes == ()
 
 
-def test_who_is_gone_is_shown_while_its_place_is_cut_off() -> None:
-    store = heard()
+def test_a_removed_worker_is_shown_while_its_slot_is_partitioned() -> None:
+    store = store_with_heartbeats()
     store.add_event(event(NOW - 3, "orch.partition", "w2"))
     job = status(worker(A), worker(C, "gone"), partitions=[{"ends": ["w2"], "since": NOW - 3}])
     assert ("c1", C) in reach(job, store, NOW).cut
@@ -121,7 +121,7 @@ def test_partitions_have_a_beginning_an_end_and_a_duration() -> None:
     assert partitions([events[2]], None) == ()
 
 
-def test_an_agent_that_hears_no_leader_is_a_partition_of_its_own() -> None:
+def test_an_agent_that_reaches_no_leader_is_a_separate_partition() -> None:
     far = {"host.name": "far", "orch.process": "agent"}
     events = [
         Event(1.0, "orch.partition", "no leading coordinator can be reached", resource=far),
@@ -130,10 +130,10 @@ def test_an_agent_that_hears_no_leader_is_a_partition_of_its_own() -> None:
     assert partitions(events, frozenset()) == (NetworkPartition(("agent on far",), events[0].text, 1.0, 4.0, 3.0),)
 
 
-def test_an_old_status_does_not_know_what_lasts() -> None:
-    assert lasting({"stale": True, "partitions": []}) is None
-    assert lasting({"status": "starting"}) is None
-    assert lasting({"partitions": [{"ends": ["w1", "w3"], "since": 1.0}]}) == frozenset({("w1", "w3")})
+def test_open_partitions_are_unknown_if_the_status_is_stale() -> None:
+    assert open_partitions({"stale": True, "partitions": []}) is None
+    assert open_partitions({"status": "starting"}) is None
+    assert open_partitions({"partitions": [{"ends": ["w1", "w3"], "since": 1.0}]}) == frozenset({("w1", "w3")})
 
 
 # ---- events from plugins/runtime/orch_runtime/protocol/leader/partitions.py
@@ -159,17 +159,17 @@ def observed(unreachable: tuple[str, ...] = (), silent: str = "", unheard: str =
     return Observed(statuses, unheard=frozenset({CoordinatorId(unheard)} if unheard else ()))
 
 
-def as_told(before: ClusterState, seen: Observed) -> list[tuple[str, ...]]:
+def reported_endpoints(before: ClusterState, seen: Observed) -> list[tuple[str, ...]]:
     """Return the endpoints in the partition and heal events that the leader emits when it observes `seen`."""
     after = protocol.watch(before, before, seen, 10.0, 10.0)
     return [each.ends for each in after.events if each.kind in ("partition", "healed")]  # the dashboard reads these
 
 
-def test_the_leader_says_who_is_cut_off_and_who_is_back() -> None:
+def test_the_leaders_partition_and_heal_events_name_their_endpoints() -> None:
     for ends, seen in (
         (("w0", "w2"), observed((C,))),
         (("w1",), observed(silent=B)),
         (("c2",), observed(unheard="c2")),
     ):
-        assert as_told(cluster_state(), seen) == [ends]
-        assert as_told(cluster_state(*ends), observed()) == [ends]
+        assert reported_endpoints(cluster_state(), seen) == [ends]
+        assert reported_endpoints(cluster_state(*ends), observed()) == [ends]

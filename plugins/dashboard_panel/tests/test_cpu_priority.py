@@ -7,30 +7,30 @@ import pytest
 from starlette.responses import Response
 from starlette.testclient import TestClient
 
-from orch_dashboard_panel.cpu_priority import PATIENCE_S, UNWATCHED, WATCHED, CpuPriority, own_session
+from orch_dashboard_panel.cpu_priority import ACTIVE_NICENESS, BOOST_S, IDLE_NICENESS, CpuPriority, own_session
 
 
-def test_who_looks_gets_a_larger_share(tmp_path: Path) -> None:
+def test_viewers_and_requests_raise_the_priority(tmp_path: Path) -> None:
     now_s, file = [100.0], tmp_path / "autogroup"
-    share = CpuPriority(file, lambda: now_s[0])
+    priority = CpuPriority(file, lambda: now_s[0])
 
-    def told(viewers: int = 0) -> int:
-        share.settle(viewers)
+    def niceness(viewers: int = 0) -> int:
+        priority.update(viewers)
         return int(file.read_text())
 
-    assert told() == UNWATCHED, "a job begins beside it"
-    assert told(viewers=1) == WATCHED
-    assert told() == UNWATCHED
-    client = TestClient(share.noticing(Response()))
+    assert niceness() == IDLE_NICENESS, "the priority starts low"
+    assert niceness(viewers=1) == ACTIVE_NICENESS
+    assert niceness() == IDLE_NICENESS
+    client = TestClient(priority.noticing(Response()))
     client.post("/v1/metrics")
-    assert told() == UNWATCHED, "a worker that sends is nobody who looks"
+    assert niceness() == IDLE_NICENESS, "telemetry does not raise the priority"
     client.get("/")
-    assert int(file.read_text()) == WATCHED, "also before it is settled the next time"
-    assert told() == WATCHED
-    now_s[0] += PATIENCE_S
-    assert told() == UNWATCHED
-    share.hurry()
-    assert int(file.read_text()) == WATCHED, "its end is not held up"
+    assert int(file.read_text()) == ACTIVE_NICENESS, "a request raises the priority at once"
+    assert niceness() == ACTIVE_NICENESS
+    now_s[0] += BOOST_S
+    assert niceness() == IDLE_NICENESS
+    priority.hurry()
+    assert int(file.read_text()) == ACTIVE_NICENESS, "shutdown runs at the higher priority"
 
 
 def test_the_session_of_a_shell_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,5 +41,5 @@ def test_the_session_of_a_shell_is_left_alone(monkeypatch: pytest.MonkeyPatch) -
     CpuPriority(None).hurry()
 
 
-def test_a_kernel_without_such_shares_is_left_alone(tmp_path: Path) -> None:
-    CpuPriority(tmp_path / "nowhere" / "autogroup").settle(0)
+def test_a_kernel_without_autogroups_causes_no_error(tmp_path: Path) -> None:
+    CpuPriority(tmp_path / "nowhere" / "autogroup").update(0)

@@ -23,8 +23,8 @@ Run = Callable[..., Any]
 TOKEN = "0123456789abcdef0123456789abcdef"
 HOST = "0.0.0.0"  # reaches this host but is not loopback, so connections are encrypted
 EXPORT = f"/{SIGNALS[0].service}/Export"
-OF_METRICS = "OTEL_EXPORTER_OTLP_METRICS_"
-ANSWER_S = 20.0
+METRICS_PREFIX = "OTEL_EXPORTER_OTLP_METRICS_"
+TIMEOUT_S = 20.0
 
 
 def job(folder: Path, **facts: Any) -> Job:
@@ -33,9 +33,10 @@ def job(folder: Path, **facts: Any) -> Job:
     return Job(folder)
 
 
-def certificates(told: Mapping[str, str]) -> list[bytes]:
+def certificates(environment: Mapping[str, str]) -> list[bytes]:
     return [
-        Path(told[f"{OF_METRICS}{name}"]).read_bytes() for name in ("CERTIFICATE", "CLIENT_KEY", "CLIENT_CERTIFICATE")
+        Path(environment[f"{METRICS_PREFIX}{name}"]).read_bytes()
+        for name in ("CERTIFICATE", "CLIENT_KEY", "CLIENT_CERTIFICATE")
     ]
 
 
@@ -44,7 +45,7 @@ def send(address: str, credentials: grpc.ChannelCredentials | None, metadata: An
     with grpc.insecure_channel(target) if credentials is None else grpc.secure_channel(target, credentials) as channel:
         body = metrics_pb.ExportMetricsServiceRequest().SerializeToString()
         try:
-            channel.unary_unary(EXPORT)(body, timeout=ANSWER_S, metadata=metadata)
+            channel.unary_unary(EXPORT)(body, timeout=TIMEOUT_S, metadata=metadata)
         except grpc.RpcError as error:
             code: grpc.StatusCode = error.code()  # type: ignore[attr-defined]
             return code
@@ -56,8 +57,8 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
     async def main() -> None:
         first = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", **facts))
         await first.open("127.0.0.1", "", "")
-        told = variables(first.hosts, tmp_path, TOKEN, {})
-        authority, key, certificate = certificates(told)
+        environment = variables(first.hosts, tmp_path, TOKEN, {})
+        authority, key, certificate = certificates(environment)
         member = grpc.ssl_channel_credentials(authority, key, certificate)
         for credentials in (None, grpc.ssl_channel_credentials(authority)):
             assert await asyncio.to_thread(send, first.hosts, credentials) is grpc.StatusCode.UNAVAILABLE
@@ -75,26 +76,28 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
     run(main())
 
 
-def test_other_programs_show_the_pages_token_or_the_jobs(run: Run, tmp_path: Path) -> None:
+def test_other_programs_need_the_page_token_or_the_job_token(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         ports = OtlpPorts(Intake(Store()), job(tmp_path))
         await ports.open(HOST, "", "")
         assert await asyncio.to_thread(send, ports.here, None) is grpc.StatusCode.UNAUTHENTICATED
         for token in (page_token(TOKEN), TOKEN):
-            shown = [("authorization", f"Bearer {token}")]
-            assert await asyncio.to_thread(send, ports.here, None, shown) is grpc.StatusCode.OK
+            metadata = [("authorization", f"Bearer {token}")]
+            assert await asyncio.to_thread(send, ports.here, None, metadata) is grpc.StatusCode.OK
         await ports.close()
 
     run(main())
 
 
 def test_a_plugin_without_tls_gets_the_token_with_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert variables("http://h1:1", tmp_path, TOKEN, {})[f"{OF_METRICS}HEADERS"] == f"authorization=Bearer%20{TOKEN}"
+    assert (
+        variables("http://h1:1", tmp_path, TOKEN, {})[f"{METRICS_PREFIX}HEADERS"] == f"authorization=Bearer%20{TOKEN}"
+    )
     assert "upgrade the plugin" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("facts", [{}, {"on": ""}])
-def test_a_job_of_this_host_has_one_port(run: Run, tmp_path: Path, facts: dict[str, str]) -> None:
+def test_a_local_job_has_one_port(run: Run, tmp_path: Path, facts: dict[str, str]) -> None:
     async def main() -> None:
         ports = OtlpPorts(Intake(Store()), job(tmp_path, **facts))
         await ports.open("127.0.0.1", "", "")

@@ -61,7 +61,7 @@ def store() -> Store:
     return made
 
 
-def ask(store: Store, query: str, at_s: float = 100.0) -> dict[str, float]:
+def query_values(store: Store, query: str, at_s: float = 100.0) -> dict[str, float]:
     matrix = evaluate(parse(query), store, np.array([T0 + at_s]))
     rows = {}
     for row in matrix.rows:
@@ -150,7 +150,7 @@ GOLDEN = [
     ("memory > 50 or limit", 0, {'memory{instance="1"}': 100, 'limit{instance="2"}': 10}),
     ("limit and on (instance) owner", 0, {'limit{instance="1"}': 400}),
     ("limit unless on () absent(nothing)", 0, {}),
-    # NaN is a value, and never itself
+    # NaN is a valid value that is not equal to itself
     ("loss != loss", 50, {'loss{worker="w0"}': np.nan}),
     ("loss != loss", 20, {}),
     # functions
@@ -175,18 +175,18 @@ GOLDEN = [
 
 @pytest.mark.parametrize(("query", "at_s", "expected"), GOLDEN, ids=[query for query, _, _ in GOLDEN])
 def test_queries_answer_as_prometheus_does(store: Store, query: str, at_s: float, expected: dict[str, float]) -> None:
-    found = ask(store, query, at_s)
+    found = query_values(store, query, at_s)
     assert found.keys() == expected.keys()
     for key, value in expected.items():
         assert found[key] == pytest.approx(value, rel=1e-6, nan_ok=True), key
 
 
-def test_a_grid_gives_what_each_of_its_times_gives(store: Store) -> None:
+def test_a_range_query_equals_the_instant_queries_at_its_times(store: Store) -> None:
     times = T0 + np.arange(0, 101, 5.0)
     for query, _, _ in GOLDEN:
         expression = parse(query)
         whole = {
-            (row.name, row.labels): [v for v, there in zip(row.values, row.present, strict=True) if there]
+            (row.name, row.labels): [v for v, is_present in zip(row.values, row.present, strict=True) if is_present]
             for row in evaluate(expression, store, times).rows
         }
         alone: dict[tuple[str, object], list[float]] = {}
@@ -198,7 +198,7 @@ def test_a_grid_gives_what_each_of_its_times_gives(store: Store) -> None:
             np.testing.assert_allclose(whole[key], values, err_msg=query)
 
 
-def asked_at(series: str, step_s: float, query: str, at_s: float) -> float:
+def value_at(series: str, step_s: float, query: str, at_s: float) -> float:
     """Evaluate `query` at `at_s` over one series that starts at time 0, and return the only value."""
     store, since_s = Store(), 1_000_000.0
     made = store.series_of(Metric("metric", Kind.GAUGE), "", ())
@@ -214,23 +214,23 @@ def asked_at(series: str, step_s: float, query: str, at_s: float) -> float:
     ("query", "at_s", "expected"),
     [("timestamp(metric)", 5, 0), ("timestamp(((metric)))", 10, 10), ("timestamp(timestamp(metric))", 5, 5)],
 )
-def test_a_timestamp_is_the_samples(query: str, at_s: float, expected: float) -> None:
+def test_timestamp_returns_the_time_of_the_sample(query: str, at_s: float, expected: float) -> None:
     """Prometheus, testdata/functions.test: "the time of the sample and not the evaluation time"."""
-    assert asked_at("1 1", 10, query, at_s) == expected
+    assert value_at("1 1", 10, query, at_s) == expected
 
 
 @pytest.mark.parametrize(
     ("at_min", "offset_min", "expected"), [(50, 0, 76.81818181818181), (70, 20, 89.54545454545455)]
 )
-def test_a_prediction_counts_from_when_it_is_asked(at_min: float, offset_min: float, expected: float) -> None:
+def test_predict_linear_counts_from_the_evaluation_time(at_min: float, offset_min: float, expected: float) -> None:
     """Prometheus, testdata/functions.test: testcounter_reset_middle_total, seen as it was at 50 minutes."""
     offset = f" offset {offset_min}m" if offset_min else ""
-    found = asked_at("0+10x4 0+10x5", 300, f"predict_linear(metric[55m]{offset}, 3600)", at_min * 60)
+    found = value_at("0+10x4 0+10x5", 300, f"predict_linear(metric[55m]{offset}, 3600)", at_min * 60)
     assert found == pytest.approx(expected)
 
 
 @pytest.mark.parametrize(
-    ("query", "position", "said"),
+    ("query", "position", "message"),
     [
         ("", 0, "expected a value"),
         ("sum(", 4, "expected a value, not 'the end'"),
@@ -266,30 +266,30 @@ def test_a_prediction_counts_from_when_it_is_asked(at_min: float, offset_min: fl
         ("'\\xzz'", 0, "invalid escape"),
     ],
 )  # fmt: skip
-def test_a_wrong_query_is_one_sentence_with_its_position(
-    store: Store, query: str, position: int | None, said: str
+def test_an_invalid_query_reports_a_message_and_a_position(
+    store: Store, query: str, position: int | None, message: str
 ) -> None:
-    if not said:
-        assert ask(store, query) == {}, "nothing matches: that is no error"
+    if not message:
+        assert query_values(store, query) == {}, "nothing matches: that is no error"
         return
     with pytest.raises(QueryError) as raised:
-        ask(store, query)
-    assert said in str(raised.value)
+        query_values(store, query)
+    assert message in str(raised.value)
     assert position is None or raised.value.position == position
 
 
 def test_rows_that_do_not_match_one_to_one_are_an_error(store: Store) -> None:
     with pytest.raises(QueryError, match='several series match {instance="1"}.*group_left'):
-        ask(store, "requests / on (instance) limit")
+        query_values(store, "requests / on (instance) limit")
 
 
-def test_too_much_is_refused(store: Store) -> None:
+def test_a_query_that_selects_too_much_data_is_refused(store: Store) -> None:
     with pytest.raises(QueryError, match="larger step"):
         evaluate(parse("requests"), store, T0 + np.linspace(0, 100, 3_000_000))
 
 
 @pytest.mark.clock
-def test_a_pattern_that_would_take_python_for_ever_takes_no_time() -> None:
+def test_a_pattern_with_catastrophic_backtracking_is_fast() -> None:
     began = monotonic()
     assert not fully_matches("(a*)*(a*)*(a*)*b", "a" * 4000)  # backtracking would take exponential time
     assert monotonic() - began < 1
@@ -297,7 +297,7 @@ def test_a_pattern_that_would_take_python_for_ever_takes_no_time() -> None:
 
 
 @pytest.mark.parametrize("text", ["a(", r"(a)\1", "(?=a)", "a{1,2000}", "(" * 5000, "[z-a]"], ids=range(6))
-def test_what_is_no_pattern_is_said_in_short(text: str) -> None:
+def test_an_invalid_pattern_gives_a_short_error_message(text: str) -> None:
     with pytest.raises(PatternError) as caught:
         fully_matches(text, "")
     assert 0 < len(str(caught.value)) < 80

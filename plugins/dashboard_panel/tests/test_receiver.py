@@ -19,7 +19,7 @@ from starlette.applications import Starlette
 
 from orch_dashboard_panel import receiver
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, serve_grpc, take, unpacked
+from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, decompress, serve_grpc, take
 from orch_dashboard_panel.store import Store
 
 Run = Callable[..., Any]
@@ -51,7 +51,9 @@ def counter(value: int, at_s: int, *, temporality: int = CUMULATIVE, start_s: in
     return metric
 
 
-def spread(offset: int, counts: list[int], at_s: int, *, scale: int = 4, temporality: int = CUMULATIVE) -> pb.Metric:
+def exponential_histogram(
+    offset: int, counts: list[int], at_s: int, *, scale: int = 4, temporality: int = CUMULATIVE
+) -> pb.Metric:
     metric = pb.Metric(name="orch.step.duration", unit="s")
     metric.exponential_histogram.aggregation_temporality = temporality
     point = metric.exponential_histogram.data_points.add(
@@ -70,7 +72,7 @@ def store_of(*requests: metrics_pb.ExportMetricsServiceRequest) -> Store:
     return store
 
 
-def test_what_is_sent_again_for_want_of_an_answer_counts_once() -> None:
+def test_a_retried_export_is_stored_once() -> None:
     logs, traces = logs_pb.ExportLogsServiceRequest(), trace_pb.ExportTraceServiceRequest()
     record = logs.resource_logs.add().scope_logs.add().log_records.add(time_unix_nano=T0 * NS, event_name="orch.died")
     record.body.string_value = "w1.1 was killed by signal 9"
@@ -122,16 +124,16 @@ def test_a_histogram_has_cumulative_buckets() -> None:
 
 def test_an_exponential_histogram_keeps_its_quantiles_to_a_bucket() -> None:
     # scale 4: base 2**(1/16); the value 1.0 lies in bucket -1, 2.0 in bucket 15
-    store = store_of(request(spread(-1, [2] + [0] * 15 + [3], T0 + 1)))
+    store = store_of(request(exponential_histogram(-1, [2] + [0] * 15 + [3], T0 + 1)))
     found = {float(dict(s.labels)["le"]): s.ring.newest for s in store.named("orch.step.duration_bucket")}
     assert (found[1.0], found[2.0], found[float("inf")]) == (2, 5, 5)
     assert len(found) == 6
 
 
-def test_a_bucket_that_comes_later_was_there_before() -> None:
+def test_a_new_bucket_is_backfilled_at_the_previous_timestamp() -> None:
     store = store_of(
-        request(spread(0, [4], T0 + 1, scale=2)),
-        request(spread(-1, [1, 4, 2], T0 + 2, scale=2)),
+        request(exponential_histogram(0, [4], T0 + 1, scale=2)),
+        request(exponential_histogram(-1, [1, 4, 2], T0 + 2, scale=2)),
     )
     low, middle, high = (f"{2 ** (k / 4):.6g}" for k in (0, 1, 2))
     assert points(store, "orch.step.duration_bucket", le=low) == [(1, 0), (2, 1)]
@@ -141,7 +143,7 @@ def test_a_bucket_that_comes_later_was_there_before() -> None:
 
 
 def test_delta_exponential_histograms_are_added_up() -> None:
-    store = store_of(*(request(spread(0, [1], T0 + at, scale=2, temporality=DELTA)) for at in (1, 2)))
+    store = store_of(*(request(exponential_histogram(0, [1], T0 + at, scale=2, temporality=DELTA)) for at in (1, 2)))
     assert points(store, "orch.step.duration_bucket", le="+Inf") == [(0, 0), (1, 1), (2, 2)]
     assert points(store, "orch.step.duration_count") == [(0, 0), (1, 1), (2, 2)]
 
@@ -149,11 +151,14 @@ def test_delta_exponential_histograms_are_added_up() -> None:
 @pytest.mark.parametrize("scale", [-(2**31), -10, 20, 2**31 - 1])
 @pytest.mark.parametrize("offset", [-(2**31), 0, 2**31 - 4])
 def test_hostile_scales_and_offsets_cost_nothing(scale: int, offset: int) -> None:
-    store = store_of(request(spread(offset, [1, 1], T0 + 1, scale=scale)), request(spread(0, [1, 1], T0 + 2, scale=2)))
+    store = store_of(
+        request(exponential_histogram(offset, [1, 1], T0 + 1, scale=scale)),
+        request(exponential_histogram(0, [1, 1], T0 + 2, scale=2)),
+    )
     assert len(store.series) < 700
 
 
-def test_times_that_cannot_be_are_rejected_and_reported() -> None:
+def test_invalid_timestamps_are_rejected_and_reported() -> None:
     store = Store(clock=lambda: T0 + 0.0)
     [signal] = [s for s in SIGNALS if s.name == "metrics"]
     body = request(gauge(1.0, at_s=T0 + 86_400), gauge(2.0, at_s=0), gauge(3.0)).SerializeToString()
@@ -163,15 +168,15 @@ def test_times_that_cannot_be_are_rejected_and_reported() -> None:
     assert store.counts["points"] == 1
 
 
-def test_spans_that_are_not_taken_are_reported() -> None:
+def test_rejected_spans_are_reported() -> None:
     """OTLP, "Partial Success": the server "MUST set the respective" count."""
-    asked = trace_pb.ExportTraceServiceRequest()
-    spans = asked.resource_spans.add().scope_spans.add().spans
+    export = trace_pb.ExportTraceServiceRequest()
+    spans = export.resource_spans.add().scope_spans.add().spans
     for start, end in ((5, 9), (0, 9), (9, 5)):
         spans.add(name="recovery", start_time_unix_nano=start, end_time_unix_nano=end)
     [signal] = [s for s in SIGNALS if s.name == "traces"]
     store = Store()
-    answer = trace_pb.ExportTraceServiceResponse.FromString(take(Intake(store), signal, asked.SerializeToString()))
+    answer = trace_pb.ExportTraceServiceResponse.FromString(take(Intake(store), signal, export.SerializeToString()))
     assert (answer.partial_success.rejected_spans, len(store.spans)) == (2, 1)
     assert answer.partial_success.error_message
 
@@ -305,7 +310,7 @@ def test_http_takes_gzip(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "headers", "code", "said"),
+    ("body", "headers", "code", "message"),
     [
         (b"\xff\xff\xff", {}, 400, "no ExportMetricsServiceRequest"),
         (b"{}", {"content_type": "application/json"}, 415, "http/protobuf"),
@@ -317,25 +322,25 @@ def test_http_takes_gzip(run: Run) -> None:
     ],
     ids=["nonsense", "json", "no-gzip", "cut-gzip", "brotli", "large-when-unpacked", "large"],
 )
-def test_what_is_no_otlp_is_a_clear_answer(
-    run: Run, body: bytes, headers: dict[str, str], code: int, said: str
+def test_an_invalid_request_gets_an_otlp_error_response(
+    run: Run, body: bytes, headers: dict[str, str], code: int, message: str
 ) -> None:
     """OTLP, "Failures": "a Protobuf-encoded Status message", and the "same Content-Type" as the request."""
     answer = run(post(Store(), "/v1/metrics", body, **headers))
     assert answer.status_code == code
     if headers.get("content_type") == "application/json":
-        assert said in answer.json()["message"]
+        assert message in answer.json()["message"]
     else:
         assert answer.headers["content-type"] == "application/x-protobuf"
-        assert said in Status.FromString(answer.content).message
+        assert message in Status.FromString(answer.content).message
 
 
-def test_unpacking_has_a_limit_and_knows_what_it_is_given() -> None:
-    assert unpacked(b"as it is", "identity") == b"as it is"
+def test_decompression_rejects_oversized_and_malformed_bodies() -> None:
+    assert decompress(b"as it is", "identity") == b"as it is"
     with pytest.raises(TooLarge):
-        unpacked(gzip.compress(bytes(REQUEST_LIMIT + 1)), "gzip")
+        decompress(gzip.compress(bytes(REQUEST_LIMIT + 1)), "gzip")
     with pytest.raises(Malformed):
-        unpacked(b"", "gzip")
+        decompress(b"", "gzip")
 
 
 def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
@@ -344,7 +349,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
 
     async def main() -> list[tuple[grpc.StatusCode, str]]:
         server, port = await serve_grpc(Intake(store), "127.0.0.1:0", tokens=["secret"])
-        said = []
+        errors = []
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             export = channel.unary_unary(method)
             for body, token in (
@@ -355,9 +360,9 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
                 try:
                     await export(body, metadata=(("authorization", f"Bearer {token}"),))
                 except grpc.aio.AioRpcError as error:
-                    said.append((error.code(), error.details() or ""))
+                    errors.append((error.code(), error.details() or ""))
         await server.stop(grace=0.2)
-        return said
+        return errors
 
     malformed, stranger = run(main())
     assert malformed[0] is grpc.StatusCode.INVALID_ARGUMENT

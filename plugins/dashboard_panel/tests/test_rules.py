@@ -47,7 +47,7 @@ def rule(text: str) -> str:
     return f"groups: [{{name: g, rules: [{text}]}}]"
 
 
-def test_prometheus_form_is_read_whole() -> None:
+def test_a_rule_file_in_prometheus_format_is_parsed_completely() -> None:
     found = read(GOOD, "f.yaml")
     record, alert = found.rules
     assert isinstance(record, RecordingRule)
@@ -61,7 +61,7 @@ def test_prometheus_form_is_read_whole() -> None:
     assert inhibition.targets[0].matches({"severity": "info"})
 
 
-def test_whatever_prometheus_takes_for_a_group_is_taken() -> None:
+def test_all_group_options_of_prometheus_are_accepted() -> None:
     """Prometheus, "Recording rules": a rule's labels "will override the key if it has a collision"."""
     text = """
 groups:
@@ -84,7 +84,7 @@ groups:
     ]
 
 
-def test_the_defaults_are_few_enough_to_read_and_each_says_something() -> None:
+def test_each_default_rule_has_a_unique_name_a_summary_and_a_remedy() -> None:
     rules = [rule for rule in default_rules().rules if isinstance(rule, AlertRule)]
     assert len(rules) == 31
     assert len({rule.name for rule in rules}) == len(rules)
@@ -95,7 +95,7 @@ def test_the_defaults_are_few_enough_to_read_and_each_says_something() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("groups: [", "not valid YAML"),
         ("- a", "expected a mapping"),
@@ -124,12 +124,12 @@ def test_the_defaults_are_few_enough_to_read_and_each_says_something() -> None:
         ("x-orch: {receivers: [{name: a, command: b, send_resolved: 1}]}", "true or false"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(text: str, said: str) -> None:
-    with pytest.raises(RuleError, match=rf"^f\.yaml.*{said}"):
+def test_an_error_names_its_location_in_the_file(text: str, message: str) -> None:
+    with pytest.raises(RuleError, match=rf"^f\.yaml.*{message}"):
         read(text, "f.yaml")
 
 
-def test_a_file_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
+def test_a_missing_or_binary_file_raises_a_rule_error(tmp_path: Path) -> None:
     with pytest.raises(RuleError, match="cannot read"):
         check_file(tmp_path / "none.yaml")
     (tmp_path / "binary.yaml").write_bytes(b"\xff\xfe\x00")
@@ -137,7 +137,7 @@ def test_a_file_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
         check_file(tmp_path / "binary.yaml")
 
 
-def test_a_changed_file_is_taken_and_a_bad_one_changes_nothing(tmp_path: Path) -> None:
+def test_a_changed_file_is_reloaded_and_an_invalid_one_changes_nothing(tmp_path: Path) -> None:
     book = RuleBook(tmp_path / "alerts.yaml")
     defaults = len(book.rules.rules)
     assert not book.poll()
@@ -181,7 +181,7 @@ def test_messages_are_those_of_prometheus(template: str, value: float, expected:
 
 
 @pytest.mark.parametrize("template", ["{{ }}", "{{ 1 2 }}", '{{ printf "%d" }}', "{{ $value | 3 }}", "{{ ! }}"])
-def test_templates_that_mean_nothing_are_refused(template: str) -> None:
+def test_invalid_templates_are_refused(template: str) -> None:
     with pytest.raises(alert_message_renderer.TemplateError):
         alert_message_renderer.check(template)
 

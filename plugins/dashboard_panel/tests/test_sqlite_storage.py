@@ -28,7 +28,7 @@ def save(store: Store, history: History, until_s: float) -> None:
     history.write(store.seal(until_s, force=True), *store.take_unsaved())
 
 
-def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_restart_restores_all_saved_telemetry(tmp_path: Path) -> None:
     store = filled(95)
     store.add_phases([Phase(T0, T0 + 1, 7, "w0", "sync")])
     store.add_span(Span("aa", "bb", "", "recovery", T0, T0 + 0.1, {"orch.view": 3}, {"orch.worker": "w0"}))
@@ -54,7 +54,7 @@ def test_a_restart_goes_on_where_it_was(tmp_path: Path) -> None:
     reopened.close()
 
 
-def test_windows_are_written_once_and_go_on_after_a_restart(tmp_path: Path) -> None:
+def test_windows_are_written_once_and_continue_after_a_restart(tmp_path: Path) -> None:
     history = History(tmp_path / "d.db")
     save(filled(25, workers=1), history, T0 + 25)
     again = Store()
@@ -104,7 +104,7 @@ def test_the_file_stays_below_its_limit_and_loses_the_oldest(tmp_path: Path) -> 
     history.close()
 
 
-def test_a_flood_of_events_keeps_to_its_own_rows(tmp_path: Path) -> None:
+def test_events_beyond_the_row_limit_are_deleted_oldest_first(tmp_path: Path) -> None:
     history, store = History(tmp_path / "d.db", rows_limit=50), Store()
     for number in range(200):
         store.add_event(Event(T0 + number, "log", f"line {number}"))
@@ -115,7 +115,7 @@ def test_a_flood_of_events_keeps_to_its_own_rows(tmp_path: Path) -> None:
     history.close()
 
 
-def test_what_is_no_history_is_refused_with_its_name(tmp_path: Path) -> None:
+def test_an_invalid_database_is_refused_with_its_file_name(tmp_path: Path) -> None:
     (tmp_path / "d.db").write_bytes(b"something else entirely" * 100)
     with pytest.raises(HistoryError, match=r"d\.db .*move it away"):
         History(tmp_path / "d.db")

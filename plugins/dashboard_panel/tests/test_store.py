@@ -53,7 +53,7 @@ def test_points_that_are_not_newer_are_dropped_and_counted() -> None:
     assert store.counts["dropped.out_of_order"] == 2
 
 
-def test_beyond_an_hour_windows_answer_and_nothing_is_told_twice() -> None:
+def test_data_older_than_an_hour_comes_from_windows_without_duplicates() -> None:
     ring = Ring()
     now = T0
     for second in range(2 * 3600):
@@ -73,7 +73,7 @@ def test_beyond_an_hour_windows_answer_and_nothing_is_told_twice() -> None:
     assert lowest.tolist() == [0.0, 10.0, 20.0, 30.0, 40.0, 50.0]
 
 
-def test_a_series_too_many_is_refused_and_counted() -> None:
+def test_a_series_beyond_the_limit_is_refused_and_counted() -> None:
     store = Store(series_limit=2)
     made = [store.series_of(LOSS, "", (("worker", name),)) for name in ("w0", "w1", "w2", "w0")]
     assert [series is None for series in made] == [False, False, True, False]
@@ -100,7 +100,7 @@ def test_labels_are_those_of_prometheus_and_the_point_wins() -> None:
     }
 
 
-def test_a_process_that_is_started_again_goes_on_with_its_series() -> None:
+def test_a_restarted_process_continues_its_series() -> None:
     resource = {"service.instance.id": "c0", "process.pid": "7", "telemetry.sdk.name": "x"}
     assert labels_of(resource, {}) == (("instance", "c0"),)
     assert dict(labels_of({"process.pid": "7"}, {})) == {"process_pid": "7"}, "it has no other name"
@@ -127,11 +127,11 @@ def test_phases_of_many_workers_are_kept_in_order_and_bounded() -> None:
     assert len(store.phases(T0, np.inf)) == PHASES_LIMIT
 
 
-def test_listeners_hear_of_events_at_once() -> None:
-    store, heard = Store(), list[Event]()
-    store.listeners.append(heard.append)
+def test_listeners_receive_events_at_once() -> None:
+    store, received = Store(), list[Event]()
+    store.listeners.append(received.append)
     store.add_event(Event(T0, "orch.worker.lost", "w1 is gone"))
-    assert [event.name for event in heard] == ["orch.worker.lost"]
+    assert [event.name for event in received] == ["orch.worker.lost"]
 
 
 def test_names_beyond_the_limit_become_other():
@@ -140,7 +140,7 @@ def test_names_beyond_the_limit_become_other():
     assert [names.text(number) for number in numbers[-3:]] == [str(NAMES_LIMIT - 1), "other", "other"]
 
 
-def test_the_series_of_dead_workers_make_way_for_those_of_new_ones_and_a_sender_may_return() -> None:
+def test_series_of_dead_workers_are_evicted_and_an_evicted_sender_may_return() -> None:
     store = Store(series_limit=10, clock=lambda: T0 + 1e6)
     intake = Intake(store)
 

@@ -44,7 +44,7 @@ class Row:
     present: Flags
     name: str = ""
 
-    def renamed(self, values: Floats) -> "Row":
+    def with_values(self, values: Floats) -> "Row":
         """Return this row with new values and without its metric name, as the result of a function."""
         return Row(self.labels, values, self.present)
 
@@ -72,7 +72,7 @@ def evaluate(expression: Expression, store: Store, times: Floats, since_s: float
     if kind not in (Kind.SCALAR, Kind.VECTOR):
         raise QueryError(f"a query gives a scalar or an instant vector, not a {kind}", expression.position)
     with np.errstate(all="ignore"):
-        result = _Evaluation(store, times, since_s).of(expression)
+        result = _Evaluation(store, times, since_s).visit(expression)
     if isinstance(result, list):
         return Matrix(kind, times, [row for row in result if row.present.any()])
     return Matrix(kind, times, [Row((), result, np.ones(len(times), bool))])
@@ -83,15 +83,15 @@ class _Evaluation:
         self._store, self._since_s = store, since_s
         self.times = times
 
-    def of(self, expression: Expression) -> Result:
+    def visit(self, expression: Expression) -> Result:
         match expression:
             case Number():
                 return np.full(len(self.times), expression.value)
             case Selector():
                 return self._instant(expression)
             case Negation():
-                operand = self.of(expression.operand)
-                return [row.renamed(-row.values) for row in operand] if isinstance(operand, list) else -operand
+                operand = self.visit(expression.operand)
+                return [row.with_values(-row.values) for row in operand] if isinstance(operand, list) else -operand
             case Binary():
                 return self._binary(expression)
             case Aggregation():
@@ -104,12 +104,12 @@ class _Evaluation:
                 assert_never(expression)
 
     def vector(self, expression: Expression) -> list[Row]:
-        result = self.of(expression)
+        result = self.visit(expression)
         assert isinstance(result, list), "the parser has checked kinds"
         return result
 
     def scalar(self, expression: Expression) -> Floats:
-        result = self.of(expression)
+        result = self.visit(expression)
         assert not isinstance(result, list), "the parser has checked kinds"
         return result
 
@@ -158,7 +158,7 @@ class _Evaluation:
         if name in functions.VALUES:
             others = [self.scalar(argument) for argument in arguments[1:]]
             compute = functions.VALUES[name]
-            return [row.renamed(compute(row.values, *others)) for row in self.vector(arguments[0])]
+            return [row.with_values(compute(row.values, *others)) for row in self.vector(arguments[0])]
         match name, arguments:
             case "absent", [operand]:
                 return self.absent(operand, self.vector(operand))
@@ -179,25 +179,25 @@ class _Evaluation:
         selector = next(argument for argument in arguments if isinstance(argument, Selector))
         others = [self.scalar(argument) for argument in arguments if argument is not selector]
         parameter = others[0] if others else self.times
-        compute, least = functions.RANGES[name], functions.LEAST_POINTS.get(name, 1)
+        compute, min_points = functions.RANGES[name], functions.MIN_POINTS.get(name, 1)
         rows = []
         for series, windows in self.windows(selector, functions.WINDOW_ROWS.get(name, LAST)):
-            present = windows.counts >= least
+            present = windows.counts >= min_points
             kept = series.prometheus if name in functions.KEEP_NAME else ""
             rows.append(Row(series.labels, compute(windows, parameter), present, kept))
         return rows
 
     def absent(self, expression: Expression, rows: Sequence[Row]) -> list[Row]:
-        anything = np.logical_or.reduce([row.present for row in rows]) if rows else np.zeros(len(self.times), bool)
+        any_present = np.logical_or.reduce([row.present for row in rows]) if rows else np.zeros(len(self.times), bool)
         matchers = expression.matchers if isinstance(expression, Selector) else ()
         labels = tuple(sorted((m.label, m.value) for m in matchers if m.operator == "=" and m.label != "__name__"))
-        return [Row(labels, np.ones(len(self.times)), ~anything)]
+        return [Row(labels, np.ones(len(self.times)), ~any_present)]
 
     def timestamp(self, expression: Expression) -> list[Row]:
         """Evaluate PromQL's `timestamp()`: the sample times for a selector, else the evaluation times."""
         if isinstance(expression, Selector):
-            return [row.renamed(row.values) for row in self._instant(expression, times_only=True)]
-        return [row.renamed(np.where(row.present, self.times, np.nan)) for row in self.vector(expression)]
+            return [row.with_values(row.values) for row in self._instant(expression, times_only=True)]
+        return [row.with_values(np.where(row.present, self.times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
         """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or else NaN."""
@@ -222,23 +222,23 @@ class _Evaluation:
         present = np.array([row.present for _, row in buckets])
         values = np.full(len(self.times), np.nan)
         for k in range(len(self.times)):
-            here = present[:, k]
-            values[k] = functions.histogram_quantile(q[k], bounds[here], counts[here, k])
+            mask = present[:, k]
+            values[k] = functions.histogram_quantile(q[k], bounds[mask], counts[mask, k])
         return Row(labels, values, np.logical_or.reduce(present))
 
     # ---- operators
 
     def _binary(self, node: Binary) -> Result:
-        left, right = self.of(node.left), self.of(node.right)
+        left, right = self.visit(node.left), self.visit(node.right)
         if isinstance(left, list) and isinstance(right, list):
             if node.operator in SET_OPERATORS:
                 return _set_operation(node, left, right)
-            return _matched(node, left, right)
+            return _match_vectors(node, left, right)
         if isinstance(left, list):
             assert not isinstance(right, list)
-            return [_combined(node, row, row.values, right, row.values) for row in left]
+            return [_apply_operator(node, row, row.values, right, row.values) for row in left]
         if isinstance(right, list):
-            return [_combined(node, row, left, row.values, row.values) for row in right]
+            return [_apply_operator(node, row, left, row.values, row.values) for row in right]
         return _compute(node.operator, left, right)
 
     # ---- aggregations
@@ -248,11 +248,11 @@ class _Evaluation:
         parameter = self.scalar(node.parameter) if node.parameter is not None else self.times
         groups: dict[Labels, list[Row]] = {}
         for row in rows:
-            groups.setdefault((without if node.without else _kept)(row.labels, node.labels), []).append(row)
+            groups.setdefault((without if node.without else _keep_labels)(row.labels, node.labels), []).append(row)
         if node.operator in ("topk", "bottomk"):
             largest = node.operator == "topk"
             return [row for members in groups.values() for row in _extremes(members, parameter, largest=largest)]
-        return [_reduced(node.operator, labels, members, parameter) for labels, members in groups.items()]
+        return [_aggregate_rows(node.operator, labels, members, parameter) for labels, members in groups.items()]
 
 
 def select(store: Store, matchers: Sequence[Matcher]) -> list[Series]:
@@ -277,14 +277,14 @@ def _bound_of(row: Row) -> float | None:
         return None
 
 
-def _kept(labels: Labels, keys: Iterable[str]) -> Labels:
+def _keep_labels(labels: Labels, keys: Iterable[str]) -> Labels:
     wanted = frozenset(keys)
     return tuple(pair for pair in labels if pair[0] in wanted)
 
 
-def _reduced(operator: str, labels: Labels, rows: Sequence[Row], parameter: Floats) -> Row:
+def _aggregate_rows(operator: str, labels: Labels, rows: Sequence[Row], parameter: Floats) -> Row:
     values, present = np.array([row.values for row in rows]), np.array([row.present for row in rows])
-    count, anything = present.sum(0), np.logical_or.reduce(present)
+    count, any_present = present.sum(0), np.logical_or.reduce(present)
     total = np.where(present, values, 0.0).sum(0)
     match operator:
         case "sum":
@@ -304,8 +304,8 @@ def _reduced(operator: str, labels: Labels, rows: Sequence[Row], parameter: Floa
             result = np.sqrt(square) if operator == "stddev" else square
         case _:
             columns = zip(parameter, values.T, present.T, strict=True)
-            result = np.array([functions.quantile(q, column[here]) for q, column, here in columns])
-    return Row(labels, result, anything)
+            result = np.array([functions.quantile(q, column[mask]) for q, column, mask in columns])
+    return Row(labels, result, any_present)
 
 
 def _extremes(rows: Sequence[Row], amount: Floats, *, largest: bool) -> list[Row]:
@@ -341,7 +341,7 @@ def _compute(operator: str, left: Floats, right: Floats) -> Floats:
     return np.asarray(_OPERATORS[operator](left, right), np.float64)
 
 
-def _combined(node: Binary, row: Row, left: Floats, right: Floats, kept: Floats) -> Row:
+def _apply_operator(node: Binary, row: Row, left: Floats, right: Floats, kept: Floats) -> Row:
     """Apply a binary operator to `left` and `right`, and return the result with the labels of `row`.
 
     A comparison without `bool` is a filter: it returns the values `kept` where it is true.
@@ -353,21 +353,21 @@ def _combined(node: Binary, row: Row, left: Floats, right: Floats, kept: Floats)
 
 
 def _key(labels: Labels, matching: Matching) -> Labels:
-    return _kept(labels, matching.labels) if matching.on else without(labels, matching.labels)
+    return _keep_labels(labels, matching.labels) if matching.on else without(labels, matching.labels)
 
 
 def _set_operation(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
     if node.operator == "or":
-        there = _presence(left, node.matching)
+        presence = _presence(left, node.matching)
         rest = [
-            Row(r.labels, r.values, r.present & ~there.get(_key(r.labels, node.matching), _NEVER), r.name)
+            Row(r.labels, r.values, r.present & ~presence.get(_key(r.labels, node.matching), _NEVER), r.name)
             for r in right
         ]
         return [*left, *rest]
-    there = _presence(right, node.matching)
+    presence = _presence(right, node.matching)
     negated = node.operator == "unless"
     return [
-        Row(r.labels, r.values, r.present & (there.get(_key(r.labels, node.matching), _NEVER) != negated), r.name)
+        Row(r.labels, r.values, r.present & (presence.get(_key(r.labels, node.matching), _NEVER) != negated), r.name)
         for r in left
     ]
 
@@ -383,30 +383,30 @@ def _presence(rows: Iterable[Row], matching: Matching) -> dict[Labels, Flags]:
     return found
 
 
-def _matched(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
+def _match_vectors(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
     """Apply a binary operator to two vectors, pairing each row with the row of the "one" side that has the same key."""
     swapped = node.matching.many == "right"
     many, one = (right, left) if swapped else (left, right)
-    partners = _folded(node, one)
+    partners = _merge_by_key(node, one)
     found = []
-    for row in many if node.matching.many else _folded(node, many).values():
+    for row in many if node.matching.many else _merge_by_key(node, many).values():
         partner = partners.get(_key(row.labels, node.matching))
         if partner is None:
             continue
-        both = Row(_joined(node.matching, row, partner), row.values, row.present & partner.present, row.name)
+        both = Row(_result_labels(node.matching, row, partner), row.values, row.present & partner.present, row.name)
         operands = (partner.values, row.values) if swapped else (row.values, partner.values)
-        found.append(_combined(node, both, *operands, operands[0]))
+        found.append(_apply_operator(node, both, *operands, operands[0]))
     return found
 
 
-def _joined(matching: Matching, row: Row, partner: Row) -> Labels:
+def _result_labels(matching: Matching, row: Row, partner: Row) -> Labels:
     if not matching.many:
         return _key(row.labels, matching)
-    taken = dict(_kept(partner.labels, matching.include))
+    taken = dict(_keep_labels(partner.labels, matching.include))
     return tuple(sorted({**dict(without(row.labels, matching.include)), **taken}.items()))
 
 
-def _folded(node: Binary, rows: Iterable[Row]) -> dict[Labels, Row]:
+def _merge_by_key(node: Binary, rows: Iterable[Row]) -> dict[Labels, Row]:
     """Merge rows that have the same matching key, such as successive incarnations of a worker.
 
     Raises QueryError if two such rows have a value at the same time.

@@ -15,7 +15,7 @@ from orch_dashboard_panel.series_buffers import MAXIMUM, MEAN, MINIMUM, Floats
 
 Ints: TypeAlias = NDArray[np.int64]
 Flags: TypeAlias = NDArray[np.bool_]
-EXTRAPOLATED = 1.1  # extrapolate to a window's edge if it is within this many mean sample intervals
+EXTRAPOLATION_THRESHOLD = 1.1  # extrapolate to a window's edge if it is within this many mean sample intervals
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Windows:
     values: Floats
     begin: Ints
     end: Ints
-    grid: Floats  # the windows' right edges, offset taken off
+    grid: Floats  # the windows' right edges, with the offset subtracted
     range_s: float
     offset_s: float = 0.0
 
@@ -43,7 +43,8 @@ class Windows:
         return result
 
 
-RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]  # the second: the scalar argument; else unused
+# the second argument is the function's scalar parameter, if it has one
+RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]
 
 
 def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
@@ -56,9 +57,9 @@ def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
     mean_s = sampled_s / np.maximum(windows.counts - 1, 1)
     before_s = windows.times[first] - (windows.grid - windows.range_s)
     after_s = windows.grid - windows.times[last]
-    before_s = np.where(before_s >= EXTRAPOLATED * mean_s, mean_s / 2, before_s)
-    after_s = np.where(after_s >= EXTRAPOLATED * mean_s, mean_s / 2, after_s)
-    if counter:  # it cannot have been below zero
+    before_s = np.where(before_s >= EXTRAPOLATION_THRESHOLD * mean_s, mean_s / 2, before_s)
+    after_s = np.where(after_s >= EXTRAPOLATION_THRESHOLD * mean_s, mean_s / 2, after_s)
+    if counter:  # a counter must not be extrapolated below zero
         began = windows.values[first]
         zero_s = np.where((result > 0) & (began >= 0), sampled_s * began / np.where(result > 0, result, 1), np.inf)
         before_s = np.minimum(before_s, zero_s)
@@ -72,8 +73,8 @@ def _without_resets(values: Floats) -> Floats:
     """Return counter values corrected for resets: a decrease means that the counter restarted at zero."""
     if len(values) < 2:
         return values
-    fell = np.where(values[1:] < values[:-1], values[:-1], 0.0)
-    return values + np.concatenate(([0.0], np.cumsum(fell)))
+    reset_amounts = np.where(values[1:] < values[:-1], values[:-1], 0.0)
+    return values + np.concatenate(([0.0], np.cumsum(reset_amounts)))
 
 
 def _instant(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
@@ -134,7 +135,7 @@ RANGES: Final[Mapping[str, RangeFunction]] = {
         [quantile(q[k], w.values[b:e]) for k, (b, e) in enumerate(zip(w.begin, w.end, strict=True))]
     ),
 }
-LEAST_POINTS: Final[Mapping[str, int]] = dict.fromkeys(
+MIN_POINTS: Final[Mapping[str, int]] = dict.fromkeys(
     ("rate", "increase", "delta", "irate", "idelta", "deriv", "predict_linear"), 2
 )
 #: The statistic of downsampled data that a function reads, if it is not the last value.

@@ -80,7 +80,7 @@ def tokens(query: str) -> list[Token]:
             raise QueryError(_unknown(query, position), position)
         kind = str(match.lastgroup)
         if kind != "space":
-            text = _meaning(match[0], position) if kind == "text" else match[0]
+            text = _unquote(match[0], position) if kind == "text" else match[0]
             found.append(Token(kind, text, position))
         position = match.end()
     return [*found, Token("end", "the end", len(query))]
@@ -92,7 +92,7 @@ def seconds(duration: str) -> float:
     return sum(float(amount) * _UNITS_S[unit] for amount, unit in parts)
 
 
-def _meaning(quoted: str, position: int) -> str:
+def _unquote(quoted: str, position: int) -> str:
     if quoted[0] == "`":
         return quoted[1:-1]
     try:
@@ -117,7 +117,7 @@ class _Parser:
 
     def query(self) -> Expression:
         expression = self._expression()
-        self._take_a("an operator or the end", "end")
+        self._expect_kind("an operator or the end", "end")
         return expression
 
     def _expression(self, level: int = 0) -> Expression:
@@ -202,13 +202,13 @@ class _Parser:
         return Selector(position, tuple(matchers))
 
     def _matcher(self) -> Matcher:
-        label, operator = self._take_a("a label", "name", "text"), self._peek()
+        label, operator = self._expect_kind("a label", "name", "text"), self._peek()
         if label.kind == "text" and operator.text in (",", "}"):
             return Matcher("__name__", "=", label.text)  # {"orch.step.duration"}
         if operator.kind != "operator" or operator.text not in _MATCHERS:
             raise QueryError(f"expected =, !=, =~ or !~ after {label.text!r}, not {operator.text!r}", operator.position)
         self._take()
-        value = self._take_a("a text in quotes", "text")
+        value = self._expect_kind("a text in quotes", "text")
         if operator.text in ("=~", "!~"):
             try:
                 fully_matches(value.text, "")
@@ -219,7 +219,7 @@ class _Parser:
 
     def _range(self, expression: Expression) -> Selector:
         bracket = self._take()
-        length = self._take_a("a length of time such as 5m", "duration")
+        length = self._expect_kind("a length of time such as 5m", "duration")
         if self._peek().text.startswith(":"):
             raise QueryError("subqueries are not supported: record the inner query as a rule", self._peek().position)
         self._expect("]")
@@ -234,7 +234,7 @@ class _Parser:
         sign = -1.0 if self._is("-") else 1.0
         if sign < 0:
             self._take()
-        length = self._take_a("a length of time such as 5m", "duration")
+        length = self._expect_kind("a length of time such as 5m", "duration")
         if not isinstance(expression, Selector):
             raise QueryError("offset must follow a selector directly", word.position)
         return Selector(expression.position, expression.matchers, expression.range_s, sign * seconds(length.text))
@@ -261,11 +261,11 @@ class _Parser:
         arguments = self._list("(", self._expression, ")")
         if labels is None:
             labels, without = self._grouping()
-        wanted = 2 if name.text in WITH_PARAMETER else 1
-        if len(arguments) != wanted:
-            raise QueryError(f"{name.text} takes {wanted} arguments, not {len(arguments)}", name.position)
+        expected = 2 if name.text in WITH_PARAMETER else 1
+        if len(arguments) != expected:
+            raise QueryError(f"{name.text} takes {expected} arguments, not {len(arguments)}", name.position)
         _check_kind(name.text, arguments[-1], Kind.VECTOR)
-        parameter = arguments[0] if wanted == 2 else None
+        parameter = arguments[0] if expected == 2 else None
         if parameter is not None:
             _check_kind(name.text, parameter, Kind.SCALAR)
         return Aggregation(name.position, name.text, arguments[-1], parameter, labels or (), without)
@@ -274,7 +274,7 @@ class _Parser:
         if not self._is_word("by", "without"):
             return None, False
         word = self._take().text
-        return self._labels_behind(word), word == "without"
+        return self._labels_after(word), word == "without"
 
     def _modifiers(self, operator: Token) -> tuple[bool, Matching]:
         as_bool = self._is_word("bool")
@@ -285,23 +285,23 @@ class _Parser:
         if not self._is_word("on", "ignoring"):
             return as_bool, Matching()
         on = self._take().text == "on"
-        labels = self._labels_behind("on" if on else "ignoring")
+        labels = self._labels_after("on" if on else "ignoring")
         if not self._is_word("group_left", "group_right"):
             return as_bool, Matching(on, labels)
         group = self._take()
         if operator.text in SET_OPERATORS:
             raise QueryError(f"{group.text} cannot be used with {operator.text}", group.position)
-        include = self._labels_behind(group.text) if self._is("(") else ()
+        include = self._labels_after(group.text) if self._is("(") else ()
         return as_bool, Matching(on, labels, group.text.removeprefix("group_"), include)
 
-    def _labels_behind(self, word: str) -> tuple[str, ...]:
-        labels = self._list("(", lambda: self._take_a(f"a label after {word}", "name", "text"), ")")
+    def _labels_after(self, word: str) -> tuple[str, ...]:
+        labels = self._list("(", lambda: self._expect_kind(f"a label after {word}", "name", "text"), ")")
         return tuple(plain(label.text) for label in labels)
 
     # ---- tokens
 
     def _list(self, opening: str, parse_item: Callable[[], T], closing: str) -> list[T]:
-        """Parse items between two brackets. Commas separate them, and one may follow the last."""
+        """Parse a comma-separated list between two brackets. A trailing comma is allowed."""
         self._expect(opening)
         items = []
         while not self._is(closing):
@@ -312,7 +312,7 @@ class _Parser:
         self._expect(closing)
         return items
 
-    def _take_a(self, description: str, *kinds: str) -> Token:
+    def _expect_kind(self, description: str, *kinds: str) -> Token:
         token = self._take()
         if token.kind not in kinds:
             raise QueryError(f"expected {description}, not {token.text!r}", token.position)
@@ -358,12 +358,12 @@ def _binary(operator: Token, left: Expression, right: Expression, as_bool: bool,
     return Binary(operator.position, operator.text, left, right, as_bool, matching)
 
 
-def _check_kind(function: str, argument: Expression, wanted: Kind) -> None:
+def _check_kind(function: str, argument: Expression, expected: Kind) -> None:
     kind = kind_of(argument)
-    if kind is wanted:
+    if kind is expected:
         return
-    hint = ": write x[5m]" if wanted is Kind.RANGE and kind is Kind.VECTOR else ""
-    raise QueryError(f"{function} needs {wanted.one} here, not {kind.one}{hint}", argument.position)
+    hint = ": write x[5m]" if expected is Kind.RANGE and kind is Kind.VECTOR else ""
+    raise QueryError(f"{function} needs {expected.with_article} here, not {kind.with_article}{hint}", argument.position)
 
 
 def _number(text: str) -> float:

@@ -25,7 +25,7 @@ class Kind(StrEnum):
     STRING = "string"
 
     @property
-    def one(self) -> str:
+    def with_article(self) -> str:
         return f"an {self}" if self is Kind.VECTOR else f"a {self}"
 
 
@@ -78,7 +78,7 @@ class Negation:
 class Matching:
     """The vector matching clause of a binary operator: `on` or `ignoring`, and `group_left` or `group_right`."""
 
-    on: bool = False  # by `labels` only; else by all but `labels`
+    on: bool = False  # True matches on `labels` only; False matches on all other labels
     labels: tuple[str, ...] = ()
     many: str = ""  # "left" (group_left), "right" (group_right) or "": one to one
     include: tuple[str, ...] = ()  # labels copied from the "one" side to the result
@@ -121,27 +121,27 @@ AGGREGATIONS = frozenset(
 WITH_PARAMETER = frozenset({"quantile", "topk", "bottomk"})
 
 R, V, S = Kind.RANGE, Kind.VECTOR, Kind.SCALAR
-_OF_RANGE = (
+_RANGE_FUNCTIONS = (
     *("rate", "increase", "delta", "irate", "idelta", "deriv", "changes", "resets"),
     *(f"{what}_over_time" for what in ("avg", "min", "max", "sum", "count", "last", "first", "stddev", "stdvar")),
     *("present_over_time", "absent_over_time"),
 )
-_OF_VECTOR = ("absent", "abs", "ceil", "floor", "exp", "ln", "log2", "log10", "sqrt", "sgn", "timestamp")
+_VECTOR_FUNCTIONS = ("absent", "abs", "ceil", "floor", "exp", "ln", "log2", "log10", "sqrt", "sgn", "timestamp")
 FUNCTIONS: dict[str, tuple[tuple[Kind, ...], Kind]] = {  # name -> kinds of its arguments, kind of its result
-    **dict.fromkeys(_OF_RANGE, ((R,), V)),
-    **dict.fromkeys(_OF_VECTOR, ((V,), V)),
+    **dict.fromkeys(_RANGE_FUNCTIONS, ((R,), V)),
+    **dict.fromkeys(_VECTOR_FUNCTIONS, ((V,), V)),
     "quantile_over_time": ((S, R), V),
     "predict_linear": ((R, S), V),
     "histogram_quantile": ((S, V), V),
     "clamp": ((V, S, S), V),
     "clamp_min": ((V, S), V),
     "clamp_max": ((V, S), V),
-    "round": ((V, S), V),  # the second may be left out
+    "round": ((V, S), V),  # the second argument is optional
     "scalar": ((V,), S),
     "vector": ((S,), V),
     "time": ((), S),
 }
-OPTIONAL = {"round": Number(0, 1.0)}  # the last argument, if it is left out
+OPTIONAL = {"round": Number(0, 1.0)}  # the default of each function's optional last argument
 
 
 def kind_of(expression: Expression) -> Kind:
