@@ -1,5 +1,6 @@
 """The site of `make docs` is complete, can be searched, and needs no other host."""
 
+import json
 import re
 import subprocess
 import sys
@@ -70,6 +71,43 @@ def test_a_search_leads_to_the_page_without_a_server(site: Path) -> None:
         expect(page).to_have_url(re.compile("reference/checkpoints.html#"))
         expect(page.get_by_role("main")).to_contain_text("--keep-best accuracy")
     assert {urlsplit(url).scheme for url in requested} == {"file"}
+
+
+def test_every_public_name_and_member_has_an_entry_with_a_description(site: Path) -> None:
+    """The expected names come from the record of the public API, which does not depend on the site's generator."""
+    pages = "".join(page.read_text() for page in site.glob("docs/reference/api/*.html"))
+    descriptions = dict(re.findall(r'<dt [^>]*id="([\w.]+)">.*?</dt>\s*<dd>([^\n]*)', pages, re.DOTALL))
+    recorded = json.loads((TREE / ".ci/public_api.json").read_text())
+    missing = []
+    for name in (name for name in recorded if " is " not in name and not name.endswith(".__init__")):
+        owner, _, member = name.rpartition(".")
+        alias = re.match(r'<p>Another name for <a [^>]*#([\w.]+)"', descriptions.get(owner, ""))
+        if not descriptions.get(f"{alias[1]}.{member}" if alias else name, "").startswith("<p>"):
+            missing.append(name)
+    assert len(recorded) > 600 and missing == []
+
+
+def test_every_name_in_the_list_of_the_public_api_links_to_its_entry(site: Path) -> None:
+    rows = re.findall(r"^\| `(orch_[\w.]*)` \| (.*?) \|", (TREE / "docs/reference/api.md").read_text(), re.MULTILINE)
+    listed = {f"{module}.{name}" for module, names in rows for name in re.findall(r"`(\w+)`", names)}
+    linked = re.findall(r'href="api/[\w-]+\.html#([\w.]+)"', (site / "docs/reference/api.html").read_text())
+    assert len(listed) > 100 and set(linked) == listed
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+def test_a_search_for_a_public_name_finds_its_entry_first(site: Path) -> None:
+    searches = {
+        "run.prepare": "orch_core.Run.prepare",
+        "GradientSync": "orch_core.dataplane.GradientSync",
+        "reads_grad_later": "orch_core.dataplane.GradientSync.reads_grad_later",
+        "orch_jobs.curves": "orch_jobs.curves",
+    }
+    with chromium() as browser:
+        page = browser.new_page()
+        for query, anchor in searches.items():
+            page.goto(f"{(site / 'search.html').as_uri()}?q={query}", timeout=WAIT_MS)
+            first = page.locator("#search-results a").first
+            expect(first).to_have_attribute("href", re.compile(f"#{anchor}$"), timeout=WAIT_MS)
 
 
 def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:

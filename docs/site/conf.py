@@ -8,7 +8,7 @@ from orch_core import __version__
 sys.path.insert(0, str(Path(__file__).parent))
 
 project = "orch"
-extensions = ["myst_parser", "generated_pages", "name_index"]
+extensions = ["myst_parser", "generated_pages", "api_pages", "name_index"]
 root_doc = "docs/README"
 include_patterns = [
     "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md",
@@ -20,6 +20,10 @@ myst_enable_extensions = ["deflist"]
 myst_heading_anchors = 4
 highlight_language = "text"
 smartquotes = False  # they would turn an option's two hyphens into a dash
+
+default_role = "literal"  # `name` in a docstring is code, as in Markdown
+maximum_signature_line_length = 110
+toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = f"orch {__version__}"

@@ -3,6 +3,7 @@
 import re
 from typing import Any
 
+from api_pages import INDEX
 from sphinx import addnodes
 
 NAME = re.compile(r"--\w[\w-]*|\w+(?:\.[\w-]+)+")
@@ -14,11 +15,23 @@ def setup(app: Any) -> None:
 
 
 def _index_names(app: Any, page: Any) -> None:
-    """Add an entry for each name, which leads to the first section of the page that has the name as code."""
+    """Add the names of a page to the search index."""
+    anchors = _definitions(page) if app.env.docname.startswith(f"{INDEX}/") else _mentions(page)
+    page.append(addnodes.index(entries=[("single", name, anchor, "main", None) for name, anchor in anchors.items()]))
+
+
+def _definitions(page: Any) -> dict[str, str]:
+    """Return the anchor of each entry of an API page, by its import path and by a short name such as `Run.keep`."""
+    signatures = reversed([*page.findall(addnodes.desc_signature)])  # so that a class wins over its later alias
+    return {name: anchor for node in signatures for anchor in node["ids"] for name in (anchor, node["fullname"])}
+
+
+def _mentions(page: Any) -> dict[str, str]:
+    """Return, for each name that a page has as code, the anchor of the first section with that name."""
     anchor, anchors = "", dict[str, str]()
     for node in page.findall():
         if node.tagname == "section":
             anchor = node["ids"][0]
         elif node.tagname == "literal" and (name := NAME.match(node.astext())):
             anchors.setdefault(name[0], anchor)
-    page.append(addnodes.index(entries=[("single", name, anchor, "main", None) for name, anchor in anchors.items()]))
+    return anchors

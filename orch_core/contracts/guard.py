@@ -126,7 +126,7 @@ class Guard(ABC):
                 ``--procs-per-worker`` they are this process's parts, and orch adds up the results of all processes.
 
         Returns:
-            Tensors with one element, by name. Leave them on the device: orch reads them asynchronously.
+            Tensors with one element, by name. Leave them on the device, because orch reads them asynchronously.
         """
         return {}
 
