@@ -59,6 +59,7 @@ class Job(LiveJob):
 
     def __enter__(self) -> "Job":
         self.diary.mkdir(parents=True, exist_ok=True)  # a resumed job adds to it
+        self.diary.parent.chmod(0o700)  # the job's output will contain the dashboard's token
         return super().__enter__()
 
     def __exit__(self, *_: object) -> None:

@@ -63,6 +63,7 @@ class Site:
 
     def start(self, *, dashboard: bool) -> None:
         self.diary.mkdir(parents=True)
+        self.folder.chmod(0o700)  # it will contain the tokens of the job and the dashboard
         (self.folder / "token").write_text(os.urandom(16).hex())
         known = ["--token-file", "token", "--insecure"]
         addresses = {name: f"{self.hosts[name].address}" for name in HOSTS}
@@ -130,7 +131,8 @@ class Site:
 
     def _send_telemetry_to(self, page: str) -> None:
         """Make processes that are started from now on send their telemetry to the URL `page`."""
-        self._telemetry = {ENDPOINT: page.rstrip("/"), "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+        endpoint = page.partition("?")[0].rstrip("/")  # without the page's token
+        self._telemetry = {ENDPOINT: endpoint, "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
 
     def end(self) -> dict[str, Any]:
         """Run `orch stop`, wait for the job to end, and return its summary."""

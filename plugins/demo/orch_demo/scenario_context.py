@@ -48,6 +48,10 @@ class Stage:
         margin = f"{at_s:7.1f} s  "
         click.echo(textwrap.fill(text, width(), initial_indent=margin, subsequent_indent=" " * len(margin)))
 
+    def show_dashboard(self, address: str) -> None:
+        """Print the dashboard's address on one line. The report omits the address, because it contains a token."""
+        click.echo(f"{self.since(time.monotonic()):7.1f} s  Dashboard: {address} (while this job runs)")
+
     def claim(self, claim: Claim) -> None:
         self.claims.append(claim)
 
@@ -79,7 +83,7 @@ class Stage:
         """Print the job's command line, and wait until all workers train and step 10 is reached."""
         self.say(" ".join(["orch run", "--workers", str(workers), *job.options, SCRIPT.name]))
         if job.has_dashboard:
-            self.say(f"Dashboard: {job.address()} (while this job runs)")
+            self.show_dashboard(job.address())
         job.wait_full(workers)
         job.wait_step(10)
 

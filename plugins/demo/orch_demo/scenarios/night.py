@@ -157,7 +157,7 @@ class Night:
         self.stage.say(shlex.join(["orch", *self.words]))
         with Start(self.folder, self.words, dashboard=self.has_page) as job:
             if self.stage.dashboard and self.has_page:
-                self.stage.say(f"Dashboard: {job.address()} (while this job runs)")
+                self.stage.show_dashboard(job.address())
             job.wait_full(WORKERS)
             yield job
         self.curve += [(self.stage.since(at), status["step"]) for at, status in job.seen if status["step"]]

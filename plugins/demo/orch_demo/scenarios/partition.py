@@ -23,7 +23,7 @@ def play(stage: Stage) -> None:
         stage.say("`orch coordinator` and `orch agent` start on each of the hosts a, b and c.")
         site.start(dashboard=stage.dashboard)
         if site.dashboard:
-            stage.say(f"Dashboard: {site.dashboard} (while this job runs)")
+            stage.show_dashboard(site.dashboard)
         status = site.until("all workers train", lambda: _whole(site, HOSTS[0]))
         alone = str(status["leader"]).removeprefix("c-")
         others = [name for name in HOSTS if name != alone]
