@@ -83,7 +83,13 @@ def test_scripts_for_torchrun_find_their_rank_and_a_hint_in_place_of_the_world_s
         """
     )
     assert (code, out) == (1, "1 1\n")
-    assert "run.batches() takes the batch size of the whole job" in err
+    assert "run.loader() takes the batch size of the whole job" in err
+
+
+@pytest.mark.parametrize(("module", "has_hint"), [("orch", True), ("orchard", False)])
+def test_import_orch_gets_a_hint_at_the_name_of_the_package(ended, module, has_hint):
+    code, _, err, _ = ended(f"import {module}")
+    assert (code, "write `import orch_core as orch`" in err) == (1, has_hint)
 
 
 def test_a_module_runs_as_under_python_dash_m(ended, tmp_path):

@@ -270,7 +270,7 @@ def test_samplers_that_make_no_sense_here_are_refused(alone):
     run = alone()
     with pytest.raises(LoopError, match="DistributedSampler.*global batch size"):
         run.batches(NUMBERS, 4, sampler=DistributedSampler(NUMBERS, 2, 0))
-    with pytest.raises(ConfigurationError, match="one of them decides"):
+    with pytest.raises(ConfigurationError, match="give only one of them"):
         run.batches(NUMBERS, sampler=[1], batch_sampler=[[1]])
     with pytest.raises(ConfigurationError, match="no batch"):
         read(alone(), NUMBERS, batch_size=2, sampler=[])

@@ -671,7 +671,7 @@ MISUSE = {
     outside_of_epochs: r"outside of run\.epochs",
     more_after_the_end: "after the end of training",
     epochs_twice: "called twice",
-    an_epoch_without_batches: "ended before its first step",
+    an_epoch_without_batches: "ended before its first step: .* run.loader",
     prepare_late: "prepare and keep everything before",
     a_new_layer: r"parameter 3\.weight was added after prepare",
     an_iterator: "map-style.*IterableDataset",

@@ -137,7 +137,9 @@ def test_a_large_kept_tensor_that_changes_before_the_inner_loop_has_ended_is_nam
     start = Start.of(made)
     capture(made, start)
     table[0] = 1
-    with pytest.raises(ConfigurationError, match=r"keep\(table\) was changed between the yield .* outer body"):
+    with pytest.raises(
+        ConfigurationError, match=r"keep\(table\) was changed before the step's gradients .* outer body"
+    ):
         capture(made, start)
 
 

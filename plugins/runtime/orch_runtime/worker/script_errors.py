@@ -22,12 +22,14 @@ from orch_runtime.worker.settings import WorkerSettings
 _INSTEAD = {  # variables that torchrun sets, and what to use instead
     "RANK": "run.is_main says which worker writes and prints",
     "LOCAL_RANK": "run.device is the device of this worker, and run.is_main says which one writes and prints",
-    "WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
-    "LOCAL_WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
+    "WORLD_SIZE": "run.loader() takes the batch size of the whole job, whatever the number of workers",
+    "LOCAL_WORLD_SIZE": "run.loader() takes the batch size of the whole job, whatever the number of workers",
 }
 _OF_TORCHRUN = re.compile(r"(LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+")
 _WANTS_GROUP = re.compile(r"process group has not been initialized|init_process_group|only works in distributed")
 _OF_SIZES = re.compile(r"Expected hidden|is invalid for input of size|must match the size of tensor")
+# A folder called orch, such as a clone of the repository, is imported as an empty package.
+_WRONG_PACKAGE = re.compile(r"No module named 'orch'|module 'orch' has no attribute 'init'")
 _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
 
 logger = logging.getLogger(__name__)
@@ -53,6 +55,8 @@ def add_hints(error: BaseException, where: ScriptPosition) -> None:
 
 def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
     text = str(error)
+    if isinstance(error, ImportError | AttributeError) and _WRONG_PACKAGE.match(text):
+        yield "orch: orch's Python package is called orch_core: write `import orch_core as orch`"
     if isinstance(error, ValueError) and "more than 1 value per channel" in text:
         yield (
             f"orch: BatchNorm sees one shard at a time (the batch is cut into {where.shards} shards), and this one has "

@@ -104,7 +104,7 @@ def _rollback_advice(there: Sequence[Checkpoint]) -> str:
         return "no checkpoint is from before that, so write them more often (--checkpoint-every)"
     return (
         f"checkpoint {good.name} of step {good.step} is the last good one, and stays; to go back to it, end the job "
-        f"(orch stop) and repeat its command with --resume"
+        f"(orch stop) and continue it with orch resume"
     )
 
 

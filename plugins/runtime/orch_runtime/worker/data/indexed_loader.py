@@ -195,7 +195,7 @@ def samples_in(dataset: Any) -> int:
     """Return the length of a map-style data set. Raises LoopError for anything else."""
     if isinstance(dataset, torch.utils.data.DataLoader):
         raise LoopError(
-            "batches() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
+            "run.loader() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
         )
     if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
         raise LoopError(

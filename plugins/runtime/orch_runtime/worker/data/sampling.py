@@ -103,10 +103,10 @@ class Sampling:
             if any(isinstance(part, DistributedSampler) for part in _parts(sampler)):
                 raise LoopError(
                     f"{name} is a DistributedSampler: orch shares each batch out by itself, so leave it out, and give "
-                    f"batches() the global batch size"
+                    f"run.loader() the global batch size"
                 )
         if self.sampler is not None and self.batch_sampler is not None:
-            raise ConfigurationError("batches() was given a sampler and a batch_sampler: one of them decides")
+            raise ConfigurationError("the loader was given a sampler and a batch_sampler: give only one of them")
 
     @property
     def unbatched(self) -> "Sampling":

@@ -98,7 +98,8 @@ class Epochs:
             position.loader.close()
         if steps.applied is None or steps.history.training is None:
             raise self._guard.wrong(
-                "training has ended before its first step: loop over run.batches() inside run.epochs()"
+                "training has ended before its first step: inside run.epochs(), loop over "
+                "run.loader(dataset, batch_size=...) in place of a DataLoader"
             )
         self._batch_loop.batch = None
         steps.end(why, position.resume_cursor())

@@ -138,8 +138,8 @@ class Frozen:
         for tensor, name, version in zip(self.tensors, self.names, self.versions, strict=True):
             if tensor._version != version:
                 raise ConfigurationError(
-                    f"{name} was changed between the yield of run.batches() and the end of the inner loop: change kept "
-                    f"and prepared objects in the outer body, after the inner loop"
+                    f"{name} was changed before the step's gradients were complete: change kept and prepared objects "
+                    f"after loss.backward(), or with run.batches() in the outer body, after the inner loop"
                 )
 
 

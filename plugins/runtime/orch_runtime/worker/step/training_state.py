@@ -86,7 +86,7 @@ class IncomingState:
         if there is not None and there.regular and here.regular and here != there:
             raise ConfigurationError(
                 f"the loops of this worker do not match the job's: {_numbers(here)} here, {_numbers(there)} there; "
-                f"give epochs() and batches() the same numbers on every worker"
+                f"give run.epochs() and run.loader() the same numbers on every worker"
             )
 
     def show(self, prepared: Prepared, *, is_epoch_start: bool) -> None:
