@@ -1,4 +1,4 @@
-"""The extras of orch-core that install its own plugins, and the pip command for them.
+"""The package extras that install orch's own plugins, and the pip command that adds such an extra.
 
 The command names the source that orch-core itself came from, never a bare package name: orch is not on PyPI, where
 anyone could publish a package of that name.
@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 CORE = "orch-core"
-PARTS = ("runtime", "streams", "testing")  # the extras whose plugins orch-core requires anyway
+PARTS = ("runtime", "streams", "testing")  # the extras whose plugins are always installed with orch-core
 _COMMANDS = (
     "run attach status scale drain evict restore update stop logs checkpoint dashboard alerts coordinator agent worker "
     "history stacks doctor resume"
@@ -55,14 +55,17 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("command", "jobs"): "jobs",
     ("command", "replay"): "replay",
 }
+_RAFT, _ALLREDUCE = ("consensus", "raft"), ("sync", "allreduce")
+#: The plugins that the jobs of a command use by default. The message about a missing command names them too.
+USED_BY_COMMAND = {"check": (_RAFT, _ALLREDUCE), "demo": (_RAFT, _ALLREDUCE), "torchrun": (_RAFT,)}
 
 
 def install_command(extras: str, origin: Mapping[str, Any] | None = None) -> str:
     """Return the pip command that adds extras to this installation.
 
     Args:
-        extras: Their names, separated by commas.
-        origin: The content of orch-core's ``direct_url.json`` (PEP 610). By default that of this installation.
+        extras: The names of the extras, separated by commas.
+        origin: The content of orch-core's ``direct_url.json`` (PEP 610). By default, the installed file is read.
     """
     origin = _origin() if origin is None else origin
     requirement, url = f"{CORE}[{extras}]", str(origin.get("url", ""))

@@ -1,6 +1,6 @@
 """Discovery, validation, loading and calling of plugins.
 
-pluggy's own loader imports every installed plugin and silently drops the second one of a name, even in another group.
+pluggy's own loader imports every installed plugin and silently skips a plugin whose name is taken in any group.
 This module scans the entry points once without importing anything, and then imports and registers only the plugins that
 a job has chosen. Every problem is a :class:`PluginError` that names the plugin, its distribution and the remedy.
 """
@@ -54,7 +54,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "wrapper": "orch_unwrap_command",
     "observer": "orch_make_observer",
 }
-#: The hooks that a plugin may implement instead.
+#: The hook that a plugin of each kind may implement instead of the hook in `FACTORIES`.
 OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel", "loader": "orch_make_loader"}
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -70,7 +70,7 @@ class Available:
     name: str
     dist: str
     version: str
-    value: str  # the module
+    value: str  # the entry point's value, which names the plugin's module
 
     @property
     def package(self) -> str:
@@ -82,7 +82,7 @@ class Available:
 
 
 class Plugins:
-    """The plugin registry of a process: all installed plugins, and those that have been loaded."""
+    """The plugin registry of a process: it lists the installed plugins, and loads and calls them on demand."""
 
     def __init__(self, found: Iterable[EntryPoint] = (), core_version: str = __version__) -> None:
         self._found = {kind: [e for e in found if e.group == f"orch.{kind}"] for kind in FACTORIES}
@@ -90,7 +90,7 @@ class Plugins:
         self._manager = pluggy.PluginManager(hookspecs.PROJECT)
         self._manager.add_hookspecs(hookspecs)
         self._loaded: dict[tuple[str, str], ModuleType] = {}
-        self._quarantined: set[str] = set()
+        self._disabled: set[str] = set()
 
     @classmethod
     def installed(cls) -> "Plugins":
@@ -105,17 +105,29 @@ class Plugins:
 
     @property
     def is_bare(self) -> bool:
-        """Whether nothing is installed but the parts that orch-core itself requires."""
+        """Whether the only installed plugins are the ones that always come with orch-core."""
         return all(EXTRAS.get((plugin.kind, plugin.name)) in PARTS for plugin in self.available())
 
     def has(self, kind: str, name: str) -> bool:
         """Return whether a plugin of this kind and name is installed."""
         return any(entry.name == name for entry in self._found[kind])
 
+    def require(self, needed: Sequence[tuple[str, str]], recommended: Sequence[tuple[str, str]] = ()) -> None:
+        """Raise PluginError if any of orch's own plugins in `needed`, given as (kind, name), is not installed.
+
+        The message names every missing plugin of `needed` and `recommended`, and one command that installs them all.
+        """
+        absent = [key for key in dict.fromkeys((*needed, *recommended)) if key in EXTRAS and not self.has(*key)]
+        if any(key in needed for key in absent):
+            *others, last = (f"the {kind} plugin {name!r}" for kind, name in absent)
+            subject = f"{', '.join(others)} and {last} are" if others else f"{last} is"
+            command = install_command(",".join(dict.fromkeys(EXTRAS[key] for key in absent)))
+            raise PluginError(f"{subject} not installed: run {command}")
+
     def find(self, kind: str, name: str) -> Available:
         """Return the plugin of this kind and name without importing it.
 
-        Raises PluginError unless there is exactly one.
+        Raises PluginError if no plugin or more than one plugin has this kind and name.
         """
         return _describe(kind, self._entry(kind, name))
 
@@ -124,7 +136,7 @@ class Plugins:
         if (kind, name) not in self._loaded:
             entry = self._entry(kind, name)
             plugin = _describe(kind, entry)
-            self._check_core(plugin, entry)
+            self._check_core_version(plugin, entry)
             module = _import(plugin, entry)
             if not any(known == kind and other is module for (known, _), other in self._loaded.items()):
                 # a module may have several entry points, such as one for each URL scheme
@@ -152,7 +164,7 @@ class Plugins:
         return cast("Consensus", self._make("consensus", name, spec=spec, options=options))
 
     def make_sync(self, name: str, given: Mapping[str, str]) -> GradientSync[Any]:
-        """Create a sync strategy. `given` has its options as strings, as in :attr:`JobSpec.sync_options`."""
+        """Create a sync strategy. `given` maps the names of the strategy's options to their values as strings."""
         return cast("GradientSync[Any]", self._make("sync", name, options=self.convert("sync", name, given)))
 
     def count_servers(self, name: str, given: Mapping[str, str]) -> int:
@@ -162,7 +174,7 @@ class Plugins:
     def make_guard(self, name: str, given: Mapping[str, str]) -> Guard | None:
         """Create a guard with the options `given`, or return None if `name` is empty.
 
-        The default guard may be missing, unless it has options. Raises PluginError.
+        Also returns None if the default guard is not installed and no options are given. Raises PluginError.
         """
         if not name or (name == DEFAULT_GUARD and not given and not self.has("guard", name)):
             return None
@@ -186,22 +198,22 @@ class Plugins:
         return cast("Dashboard | None", created)
 
     def choose_telemetry(self, dashboard: str) -> str:
-        """Return the telemetry plugin that feeds a dashboard, or "". Raises PluginError."""
-        default = "otlp" if ("dashboard", dashboard) in EXTRAS else ""  # for releases of orch's own without the hook
+        """Return the name of the telemetry plugin that a dashboard needs, or "". Raises PluginError."""
+        default = "otlp" if ("dashboard", dashboard) in EXTRAS else ""  # older releases of the plugin lack the hook
         return str(self._call("dashboard", dashboard, "orch_choose_telemetry") or default)
 
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
 
     def open_dataset(self, source: Any) -> Any:
-        """Return the data set of the first plugin that opens `source`, or else `source` itself."""
-        return source if (opened := self._ask_loaders("orch_open_dataset", source=source)) is None else opened
+        """Open `source` as a data set with the first loader plugin that accepts it, or return `source` unchanged."""
+        return source if (opened := self._call_loaders("orch_open_dataset", source=source)) is None else opened
 
     def make_loader(self, dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> Any:
-        """Return the loader of the first plugin that reads `dataset`, or None. orch's own plugins are asked last."""
-        return self._ask_loaders("orch_make_loader", dataset=dataset, options=options, steps=steps, prepared=prepared)
+        """Return a loader from the first plugin that accepts `dataset`, or None. Third-party plugins come first."""
+        return self._call_loaders("orch_make_loader", dataset=dataset, options=options, steps=steps, prepared=prepared)
 
-    def _ask_loaders(self, hook: str, **arguments: Any) -> Any:
+    def _call_loaders(self, hook: str, **arguments: Any) -> Any:
         for _, name in sorted((("loader", entry.name) in EXTRAS, entry.name) for entry in self._found["loader"]):
             if (created := self._call("loader", name, hook, **arguments)) is not None:
                 return created
@@ -212,41 +224,41 @@ class Plugins:
         return cast("click.Command", self._make("command", name, name=name))
 
     def call_mode(self, mode: str, hook: str, **arguments: Any) -> Any:
-        """Return what a hook of the command plugin `mode` creates for its jobs. Raises PluginError."""
+        """Call `hook` of the command plugin `mode`, such as torchrun, and return the result. Raises PluginError."""
         if (created := self._call("command", mode, hook, **arguments)) is None:
             raise PluginError(f"{self.find('command', mode)} cannot run jobs: its {hook} returned None")
         return created
 
     def make_panel(self, name: str, jobs: Sequence[Any]) -> object:
-        """Return the content of a plugin's tab for the selected `jobs`. Raises OrchError."""
+        """Return the content of a plugin's dashboard tab for the selected `jobs`. Raises OrchError."""
         return self._make("panel", name, jobs=jobs)
 
     def make_live_panel(self, name: str) -> object | None:
-        """Return a plugin's card or page for one viewer, or None if it has none. Raises OrchError."""
+        """Create a plugin's dashboard card or page for one browser tab, or return None. Raises OrchError."""
         return cast("object | None", self._call("panel", name, "orch_make_live_panel"))
 
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
-        """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
+        """Activate the integration plugin for the framework `name`, which the training script has imported."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
 
     def prepare_program(self, name: str, package: str) -> None:
-        """Let the adapter for the framework `name` prepare for the program in `package`, which requires it."""
+        """Prepare the integration plugin `name` for running `package`, a program that depends on that framework."""
         self._call("integration", name, "orch_prepare_program", package=package)
 
     def autosave(self, name: str, after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
-        """Let the adapter for the framework `name` save and resume the script, if it can."""
+        """Enable automatic saving and resuming in the integration plugin `name`, if the plugin supports that."""
         self._call("integration", name, "orch_autosave", after_import=after_import, autosave=autosave)
 
     def unwrap_command(self, name: str, args: Sequence[str]) -> Unwrapped:
-        """Return the script and settings that the wrapper `name` would start with `args`. Raises OrchError."""
+        """Return the script and settings of a launch command such as `accelerate launch`. Raises OrchError."""
         return cast("Unwrapped", self._make("wrapper", name, name=name, args=args))
 
     def check_alerts(self, name: str, path: Path) -> str:
         """Validate a file of alert rules and return a summary of it. Raises ConfigurationError if it is invalid."""
-        said = self._call("dashboard", name, "orch_check_alerts", path=path)
-        if said is None:
+        summary = self._call("dashboard", name, "orch_check_alerts", path=path)
+        if summary is None:
             raise PluginError(f"{self.find('dashboard', name)} has no alerts")
-        return str(said)
+        return str(summary)
 
     def broadcast(self, hook: str, **arguments: Any) -> list[str]:
         """Call a hook in every loaded plugin, and return a label such as "sync plugin 'topk'" for each that raised.
@@ -257,13 +269,13 @@ class Plugins:
         failed = []
         for (kind, name), module in self._loaded.items():
             label = f"{kind} plugin {name!r}"
-            if label in self._quarantined:
+            if label in self._disabled:
                 continue
             try:
                 self._caller(hook, module)(**arguments)
             except Exception:  # third-party code must not end the job
                 logger.warning("%s raised in %s and is not called again in this job", label, hook, exc_info=True)
-                self._quarantined.add(label)
+                self._disabled.add(label)
                 failed.append(label)
         return failed
 
@@ -274,13 +286,13 @@ class Plugins:
         elif not named and self.is_bare:
             raise PluginError(none_installed())
         if not named:
-            raise PluginError(_unknown(kind, name, sorted({entry.name for entry in self._found[kind]})))
+            raise PluginError(_not_found_message(kind, name, sorted({entry.name for entry in self._found[kind]})))
         if len(named) > 1:
             dists = " and ".join(sorted(_describe(kind, entry).dist for entry in named))
             raise PluginError(f"two {kind} plugins are called {name!r}, from {dists}: uninstall one of them")
         return named[0]
 
-    def _check_core(self, plugin: Available, entry: EntryPoint) -> None:
+    def _check_core_version(self, plugin: Available, entry: EntryPoint) -> None:
         """Refuse a plugin that requires another version of orch-core, before its import fails with an obscure error."""
         from packaging.requirements import Requirement  # slow to import, and needed only here
         from packaging.utils import canonicalize_name
@@ -302,7 +314,8 @@ class Plugins:
             self._manager.check_pending()
         except (pluggy.PluginValidationError, ValueError) as error:
             self._manager.unregister(name=label)
-            raise PluginError(f"{plugin} has a wrong hook: {_ends(error)}{_near_hook(str(error))}") from error
+            reason = f"{_first_and_last_line(error)}{_suggest_hook(str(error))}"
+            raise PluginError(f"{plugin} has a wrong hook: {reason}") from error
         hooks = filter(None, (FACTORIES[plugin.kind], OTHER_FACTORIES.get(plugin.kind)))
         if not any(impl.plugin is module for hook in hooks for impl in self._hook(hook).get_hookimpls()):
             self._manager.unregister(name=label)
@@ -322,7 +335,7 @@ class Plugins:
             raise
         except Exception as error:
             plugin = self.find(kind, name)
-            raise PluginError(f"{plugin} failed in {hook}: {_cause(error)}{_upgrade_advice(plugin)}") from error
+            raise PluginError(f"{plugin} failed in {hook}: {_error_text(error)}{_upgrade_advice(plugin)}") from error
 
     def _caller(self, hook: str, module: ModuleType) -> pluggy.HookCaller:
         others = [plugin for plugin in self._manager.get_plugins() if plugin is not module]
@@ -402,7 +415,7 @@ def exporting_if_possible(
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     """Export telemetry like :func:`exporting`, but only log a warning if the exporter cannot be created.
 
-    Workers and coordinators use this: the agent has already refused an invalid configuration before starting them.
+    Workers and coordinators use this function, because the configuration was validated before they started.
     """
     try:
         exporter = make_exporter(spec, process, role)
@@ -428,13 +441,13 @@ def _import(plugin: Available, entry: EntryPoint) -> ModuleType:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # sys.exit() in a plugin must not end orch
-        why = f"{_cause(error)}{_upgrade_advice(plugin)}"
+        why = f"{_error_text(error)}{_upgrade_advice(plugin)}"
         raise PluginError(f"{plugin} cannot be loaded from {entry.value}: {why}") from error
     return module
 
 
 def _upgrade_advice(plugin: Available) -> str:
-    """Return the end of an error message for one of orch's own plugins from another release, and otherwise ""."""
+    """Return advice to reinstall one of orch's own plugins if its version differs from the core's, or else ""."""
     extra = EXTRAS.get((plugin.kind, plugin.name), "")
     is_own = extra and plugin.dist.startswith("orch-") and extra in plugin.dist
     if not is_own or plugin.version.partition("+")[0] == __version__:
@@ -453,10 +466,10 @@ def none_installed() -> str:
     return f"{CORE} is installed without plugins, and a job needs some: run {command}"
 
 
-def _unknown(kind: str, name: str, names: Sequence[str]) -> str:
+def _not_found_message(kind: str, name: str, names: Sequence[str]) -> str:
     """Return the message for a plugin that is not installed.
 
-    It never suggests installing a package of the name that the user typed, because anyone may have published one.
+    The message never suggests a package with the name that the user typed, because anyone could have published it.
     """
     if (kind, name) in EXTRAS:
         return missing(kind, name)
@@ -469,14 +482,14 @@ def _unknown(kind: str, name: str, names: Sequence[str]) -> str:
     )
 
 
-def _near_hook(text: str) -> str:
+def _suggest_hook(text: str) -> str:
     found = re.search(r"orch_\w+", text)
     names = [name for name in vars(hookspecs) if name.startswith("orch_")]
     near = difflib.get_close_matches(found[0], names, n=1) if found and found[0] not in names else []
     return f"; did you mean {near[0]}?" if near else ""
 
 
-def _ends(error: BaseException) -> str:
+def _first_and_last_line(error: BaseException) -> str:
     """Return the first and last line of a pluggy error, which name the plugin and the problem."""
     lines = str(error).strip().splitlines()
     return ": ".join(dict.fromkeys((lines[0], lines[-1])))
@@ -486,5 +499,5 @@ def _first_line(error: BaseException) -> str:
     return (str(error).strip() or type(error).__name__).splitlines()[0]
 
 
-def _cause(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     return f"{type(error).__name__}: {_first_line(error)}"

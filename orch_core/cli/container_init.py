@@ -9,8 +9,8 @@ import os
 import signal
 import sys
 
-PASSED_ON = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-_AWAITED = (signal.SIGCHLD, *PASSED_ON)
+FORWARDED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+_AWAITED = (signal.SIGCHLD, *FORWARDED)
 _FROM_KERNEL = 0x80  # si_code, see sigaction(2)
 
 

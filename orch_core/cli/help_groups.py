@@ -1,4 +1,4 @@
-"""The layout of a long help: `--help` describes the common entries and names the rest, which `--help-all` describes."""
+"""Grouped help output: `--help` describes only the common commands or options, and `--help-all` describes them all."""
 
 import textwrap
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ help_all_option = click.help_option(ALL, help="Describe everything.", callback=_
 def write_groups(
     ctx: click.Context, formatter: click.HelpFormatter, rows: Mapping[str, tuple[str, str]], groups: Mapping[str, str]
 ) -> None:
-    """Write `rows` by name. `groups` has the names under each title; the first group also gets the unlisted ones."""
+    """Write help `rows` in sections. `groups` maps titles to row names; unlisted rows go into the first section."""
     unlisted = [name for name in rows if name not in " ".join(groups.values()).split()]
     for at, (title, listed) in enumerate(groups.items()):
         names = [name for name in listed.split() if name in rows] + ([] if at else unlisted)

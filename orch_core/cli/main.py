@@ -1,7 +1,7 @@
 """The `orch` command, which dispatches to a subcommand and turns its errors into one sentence and an exit code.
 
 Every subcommand but `orch plugins` comes from a plugin's ``orch_make_command`` hook, and is imported only when it is
-used, because `orch --help` must take less than 200 ms of CPU time. Its callback returns the exit code (None means 0).
+used, because `orch --help` must take less than 200 ms of CPU time. A subcommand returns its exit code, or None for 0.
 """
 
 import errno
@@ -9,6 +9,7 @@ import glob
 import os
 import pkgutil
 import re
+import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -33,9 +34,9 @@ FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
 
 class LazyGroup(click.Group):
-    """A click group whose subcommands are plugins. Those of `orch plugins` have names such as ``plugins.new``."""
+    """A click group that loads each subcommand from a plugin when the subcommand is used."""
 
-    prefix = ""
+    prefix = ""  # of the entry points' names: `orch plugins new` has the entry point "plugins.new"
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*subcommands(self.prefix)]
@@ -43,7 +44,7 @@ class LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load a subcommand, or return None if its name is unknown.
 
-        Raises PluginError if loading fails, or if it belongs to one of orch's plugins that is not installed.
+        Raises PluginError if loading fails, or if the subcommand is one of orch's own but its plugin is not installed.
         """
         from orch_core import extras, plugins
 
@@ -53,8 +54,11 @@ class LazyGroup(click.Group):
 
             return make_command(_PluginCommands)
         registry = plugins.installed()
-        is_known = ("command", name) in extras.EXTRAS or registry.has("command", name)
-        return registry.make_command(name) if is_known and "." not in cmd_name else None
+        if "." not in cmd_name:
+            registry.require([("command", name)], extras.USED_BY_COMMAND.get(name, ()))
+        elif cmd_name.endswith(".py") and not self.prefix and not ctx.resilient_parsing:
+            ctx.fail(f"{cmd_name} is not a command: to train with this script, use `orch run {shlex.quote(cmd_name)}`")
+        return registry.make_command(name) if registry.has("command", name) and "." not in cmd_name else None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {self.prefix + name: (name, text) for name, text in subcommands(self.prefix).items()}
@@ -66,7 +70,7 @@ class _PluginCommands(LazyGroup):
 
 
 def subcommands(prefix: str = "") -> dict[str, str]:
-    """Return the summaries of the installed subcommands whose names have `prefix`, without importing the commands."""
+    """Return the summaries of the installed subcommands whose names start with `prefix`, without importing them."""
     declared, summaries = list(_entry_points()), dict[str, str]()
     for group, _, target, _ in declared:
         if group == "orch.help":
@@ -75,15 +79,15 @@ def subcommands(prefix: str = "") -> dict[str, str]:
     for group, name, _, folder in sorted(declared):
         if group == "orch.command" and name not in summaries:
             metadata = "".join(map(_read, (f"{folder}/METADATA", f"{folder}/PKG-INFO")))
-            summaries[name] = f"{_sentence(''.join(re.findall('(?m)^Summary: (.*)', metadata)[:1]))}."
+            summaries[name] = f"{_strip_period(''.join(re.findall('(?m)^Summary: (.*)', metadata)[:1]))}."
     named = {name.removeprefix(prefix): text for name, text in summaries.items() if name.startswith(prefix)}
     return {name: text for name, text in named.items() if "." not in name}
 
 
 def _entry_points() -> Iterator[tuple[str, str, str, str]]:
-    """Yield the group, name, target and metadata folder of each entry point for orch, only to list the commands.
+    """Yield the group, name, target and metadata folder of each installed entry point in orch's groups.
 
-    `importlib.metadata`, which loads the plugins, would take as long as all the rest of `orch --help`.
+    This function reads the files directly, because `importlib.metadata` would double the time of `orch --help`.
     """
     for path in sys.path:
         for folder in glob.glob(f"{glob.escape(path or '.')}/*-info"):
@@ -117,7 +121,7 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 def _run(argv: list[str]) -> int:
     if sys.platform != "linux":
-        return _complain("orch runs on Linux only", USAGE)
+        return _report_error("orch runs on Linux only", USAGE)
     try:
         return _exit_code(orch.main(args=argv, prog_name="orch", standalone_mode=False, obj=tuple(argv)))
     except click.exceptions.NoArgsIsHelpError as error:
@@ -125,13 +129,13 @@ def _run(argv: list[str]) -> int:
         return USAGE
     except click.UsageError as error:
         where = error.ctx.command_path if error.ctx else "orch"
-        return _complain(f"{_sentence(error.format_message())} (see {where} --help)", USAGE)
+        return _report_error(f"{_strip_period(error.format_message())} (see {where} --help)", USAGE)
     except click.ClickException as error:
-        return _complain(error.format_message(), error.exit_code)
+        return _report_error(error.format_message(), error.exit_code)
     except ConfigurationError as error:
-        return _complain(str(error), USAGE)
+        return _report_error(str(error), USAGE)
     except OrchError as error:
-        return _complain(str(error), FAILED)
+        return _report_error(str(error), FAILED)
     except (click.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except BrokenPipeError as error:  # `orch logs | head`
@@ -143,12 +147,12 @@ def _exit_code(returned: Any) -> int:
     return returned if isinstance(returned, int) else 0
 
 
-def _complain(sentence: str, code: int) -> int:
+def _report_error(sentence: str, code: int) -> int:
     click.echo(f"orch: {sentence}", err=True)
     return code
 
 
-def _sentence(text: str) -> str:
+def _strip_period(text: str) -> str:
     return re.sub(r"(?<!\.)\.$", "", text.strip())  # a final "..." stands for a hidden value
 
 

@@ -358,3 +358,9 @@ def test_output_to_a_file_continues_on_a_new_line_when_the_disk_has_room_again(t
         stream.write("last\n")
         first, torn, last = (disk / "out").read_text().splitlines()
     assert (first, set(torn), last) == ("first", {"x"}, "last")
+
+
+@pytest.mark.parametrize(("mode", "words"), [("", "1 replaced worker"), ("torchrun", "1 restart")])
+def test_the_summary_reports_a_restart_only_if_all_workers_have_restarted(tmp_path, mode, words):
+    summary = summarize(SPEC, DOCUMENT, PROGRESS, JobStatus.STOPPED, 1.0, 11.0)
+    assert f"with 2 workers, {words}\n" in summary_text(replace(summary, restarts=1, mode=mode), tmp_path, 110)

@@ -69,7 +69,8 @@ def test_what_is_saved_in_a_bucket_is_known_without_asking_it(mine, orch):
     path = mine(checkpoint="s3://bucket/runs")
     text = "checkpoint 1a28fd39f93-step-000000040-3 is complete"
     (path / "events.jsonl").write_text(f"{json.dumps({'at': 1, 'kind': 'checkpoint', 'text': text})}\n")
-    assert "saved: step 40\nto continue: orch run --resume --job mine " in orch("status")[1]
+    assert "saved: step 40\nto continue: orch resume mine\n" in orch("status")[1]
+    assert json.loads(orch("status", "--json")[1])["end"]["command"].startswith("orch run --resume --job mine ")
 
 
 def test_a_failed_job_says_why_it_failed(mine, orch):
@@ -133,7 +134,10 @@ def test_a_job_whose_agents_a_backend_has_started_continues(tmp_path, monkeypatc
     _, out, _ = orch("status")
     assert "its workers may train on (ssh:h1)\n" in out
     assert out.endswith(f"\nto continue: {command}")
-    for steps, words in ((12, f"to continue: {command}"), (0, "nothing is saved\nto begin anew: orch run --job mine")):
+    for steps, words in (
+        (12, "to continue: orch resume mine\n"),
+        (0, "nothing is saved\nto begin anew: orch run --job mine"),
+    ):
         (folder.path / "summary.json").write_text(json.dumps({"status": "interrupted", "steps": steps}))
         assert words in orch("status")[1]
 

@@ -142,7 +142,12 @@ def test_a_subcommand_of_a_missing_plugin_says_how_to_install_it(
     others = plugins.Plugins(entry_points(group="orch.sync"))
     monkeypatch.setattr(plugins, "installed", lambda: others)
     assert cli._run(["check", "train.py"]) == 2
-    assert capsys.readouterr().err.endswith("[check]'\n")
+    assert capsys.readouterr().err.endswith("[check,raft]'\n")
+
+
+def test_a_script_in_place_of_a_command_gets_a_hint_at_orch_run(capsys: pytest.CaptureFixture[str]) -> None:
+    assert cli._run(["train.py", "--lr", "1"]) == 2
+    assert "use `orch run train.py`" in capsys.readouterr().err
 
 
 def test_no_command_shows_the_help_and_exits_2() -> None:

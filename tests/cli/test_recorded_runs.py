@@ -148,3 +148,15 @@ def test_orch_resume_waits_only_for_a_job_that_is_stopping(runs, orch, monkeypat
     assert "is running" in orch("resume", "a", "--dry-run")[2]
     Path(".orch/a/events.jsonl").write_text('{"at": 1, "kind": "stop", "text": ""}\n')
     assert (orch("resume", "a", "--dry-run")[1], len(polls)) == ("orch run --resume --job a train.py\n", 2)
+
+
+def test_orch_resume_is_advised_only_if_it_runs_the_same_command(runs, orch, monkeypatch):
+    runs.start("--job a --seed 1 train.py old", 50)
+    assert orch("status")[1].endswith("to continue: orch resume a\n")
+    with monkeypatch.context() as patch:
+        patch.setenv("ORCH_SEED", "2")
+        assert orch("status")[1].endswith("to continue: orch run --resume --job a --seed 1 train.py old\n")
+    runs.start("--resume train.py new")
+    assert orch("status")[1].endswith("to continue: orch resume a\n")
+    (runs.path / "summary.json").write_text('{"status": "failed"}')  # `orch resume` now returns to the old argument
+    assert orch("status")[1].endswith("to continue: orch run --resume --job a --seed 1 train.py new\n")

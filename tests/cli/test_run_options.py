@@ -25,6 +25,9 @@ class FakePlugins(Plugins):
     def __init__(self) -> None:
         super().__init__([EntryPoint("raft", "orch_consensus_raft.plugin", "orch.consensus")])
 
+    def has(self, kind: str, name: str) -> bool:
+        return name in ("raft", "allreduce", "topk", "panel", "otlp")
+
     def load(self, kind: str, name: str) -> object:  # type: ignore[override]
         installed = {
             "consensus": ["raft"],

@@ -207,3 +207,8 @@ def test_an_answer_of_another_release_needs_only_the_required_keys_and_keeps_unk
         assert code == 0
         assert f"step {large_job.STEP}" in out
     assert json.loads(orch("status", "--json")[1])["of_a_later_release"] == 1
+
+
+def test_the_shards_of_a_worker_are_labelled_as_ids(folder, orch, monkeypatch):
+    monkeypatch.setattr(client, "inspect", lambda *_: LIVE)
+    assert " shard ids " in orch("status")[1]

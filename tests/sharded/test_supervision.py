@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_runtime.frontend.output import job_outcome
 from orch_testing.live import LiveJob, members
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "local_rank_faults.py"
@@ -95,7 +96,8 @@ def test_sigterm_to_every_process_saves_the_state_and_a_resumed_job_keeps_its_pr
             job.kill(pid, signal.SIGTERM)
         ended = job.finish()
     assert ended.code == 130, ended.output
-    assert re.search("to continue: .* --procs-per-worker 2 ", ended.output)
+    assert re.search(f"to continue: .*orch resume {job.name}", ended.output)
+    assert " --procs-per-worker 2 " in job_outcome.read(job.home / job.name).command
     with LiveJob(tmp_path, SCRIPT, workers=1, shards=2, options=("--resume",)) as job:
         (tmp_path / "slow").unlink()
         summary = finish(job).summary

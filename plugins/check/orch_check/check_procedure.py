@@ -179,6 +179,8 @@ class Check:
         if plain.failure:
             setup = self.setup
             hint = "" if setup.network and setup.isolation == sandbox.OVERLAY else HINTS.get(setup.isolation, "")
+            if "No module named 'orch'" in plain.output:
+                hint = "orch's Python package is called orch_core: write `import orch_core as orch`."
             message = f"The script fails under plain Python, so nothing was checked: {plain.failure}. {hint}"
             return Error(SCRIPT_FAILS, message.strip(), plain.output)
         if not plain.traces.get(PLAIN, Trace()).steps:

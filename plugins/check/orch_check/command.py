@@ -9,6 +9,9 @@ from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
 from orch_check.isolation import isolation_options, sandbox_in_scratch
 from orch_check.sync_strategy import may_compress
+from orch_core import plugins
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
 from orch_runtime.api.cli import ProgressLine, unwrap
 
 
@@ -70,6 +73,7 @@ def command(
     Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed, 3 the script fails under
     plain Python.
     """
+    _require_plugins(script, sync)
     found = unwrap(script, args, module=is_module)
     script, args, is_module = found.script, found.args, found.module
     if found.needs_torchrun:
@@ -94,6 +98,13 @@ def command(
             progress.line.clear()
     click.echo(report.as_json(result) if as_json else report.as_text(result))
     return result.exit_code
+
+
+def _require_plugins(script: str, sync: str | None) -> None:
+    """Raise PluginError with all missing plugins now, so that no run of the check blames the script for them."""
+    defaults = JobSpec(JobName(""))
+    needed = [("consensus", defaults.consensus), ("sync", sync or defaults.sync), ("wrapper", Path(script).name)]
+    plugins.installed().require(needed, [("sync", defaults.sync)])  # orch.init() uses the default under plain Python
 
 
 class _Progress:

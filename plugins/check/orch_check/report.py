@@ -16,8 +16,9 @@ TITLES = {"kill": "a kill changes the result", "shards": "the result depends on 
 ACCEPT = "--accept-shard-dependence"
 HIDDEN = "the results of plain Python, because the accepted finding hides any other difference from them"
 NO_SAVE = (
-    "The kill came before the script's first save. To test one after it, let the script save earlier, or raise "
-    "--steps to {steps} more than the step of that save."
+    "The check killed a worker before the script had saved a model or checkpoint, so it did not test a failure after a "
+    "save. If your script saves during training, make it save earlier or check more steps: for a first save after "
+    "step N, set --steps to at least N + {steps}."
 )
 NO_FILES = (
     "the saved files, because the check has found none: save outside of hidden and cache folders, and set TMPDIR to a "

@@ -89,7 +89,7 @@ def test_the_kill_follows_the_first_save_if_steps_remain(monkeypatch, saved, kil
     job.stopped_at = (11, 0)
     shown, text = checked(monkeypatch, trace(), job)
     assert (shown["saved_after"], shown["killed_after"]) == (saved, killed)
-    assert ("before the script's first save" in text) == (killed <= saved)
+    assert ("before the script had saved" in text) == (killed <= saved)
     assert shown["gaps"] == [report.NO_FILES]
 
 
@@ -315,3 +315,11 @@ def test_rounding_excuses_nothing_after_a_kill_if_the_jobs_had_equal_bits_before
     killed = {"w0.1": trace(steps=range(1, 5)), "w0.2": trace(lambda step: 0.01, steps=range(5, 11))}
     rounding = measure_rounding(trace(), trace(lambda step: 0.1))
     assert found(compare_kill({"w0.1": trace()}, killed, 0.05, rounding)) == {"gradients": 5}
+
+
+def test_import_orch_gets_a_hint_at_the_name_of_the_package(monkeypatch):
+    failed = Outcome({}, "it ended with exit code 1", "ModuleNotFoundError: No module named 'orch'")
+    monkeypatch.setattr(Check, "_run", lambda *_, **__: failed)
+    setup = SimpleNamespace(isolation="none", network=False)
+    result = Check(setup, None, None, 10, None, accept_shards=False, lossy=False).perform()
+    assert "import orch_core as orch" in report.as_json(result)

@@ -79,7 +79,7 @@ def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_pa
     assert failed.code == 1
     assert "the set-up of w0.2 has stopped, perhaps because of this job's own files (OSError: the hub" in failed.output
     assert "w0.3 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
-    assert "run --resume --job live" in failed.output
+    assert "orch resume live" in failed.output
     ended = run_project(tmp_path, LOOP, options="--resume", FOLDER="out/fixed")
     assert (ended.code, ended.summary["resumed_at"]) == (0, 8), ended.output[-5000:]
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", LOOP, FOLDER="out/fixed"))

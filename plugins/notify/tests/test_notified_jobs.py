@@ -47,7 +47,7 @@ def test_a_stall_a_failure_and_the_end_of_the_resumed_job_get_one_message_each(t
             assert (ended.code, ended.leftovers, receiver.subjects) == (1, (), ["stalled", "failed"]), ended.output
             stall, failure = (one["message"] for one in receiver.messages)
             assert "\nCause: " in stall and stall.endswith("--job live")
-            assert "a bug in the script" in failure and "Next: orch run --resume --job live" in failure
+            assert "a bug in the script" in failure and "Next: orch resume live" in failure
             printed += job.orch("status") + job.orch("history") + job.orch("resume", "--dry-run")
             assert not leaks(tmp_path)
 

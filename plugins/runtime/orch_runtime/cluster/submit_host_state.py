@@ -26,6 +26,7 @@ from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.frontend.options.shared import DashboardOptions
 from orch_runtime.frontend.output.job_history import with_counts
+from orch_runtime.frontend.output.start_warnings import with_missing_store
 from orch_runtime.protocol.job_summary import summarize
 
 FILE = "submission.json"
@@ -117,7 +118,7 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
                 job = saved_states.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
             if record is not None and record.summary is not None:
-                _end(path, record.summary)
+                _end(path, with_missing_store(record.summary, job))
                 launcher.close()
             yield (job, launcher) if folder.is_unfinished(path) else None
         except OSError as error:

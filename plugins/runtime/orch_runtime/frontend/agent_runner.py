@@ -115,6 +115,7 @@ def supervise(
     """
     from orch_runtime.agent.report.reporter import write_summary
     from orch_runtime.frontend.output.job_history import with_counts
+    from orch_runtime.frontend.output.start_warnings import with_missing_store
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
@@ -132,7 +133,7 @@ def supervise(
             stack.callback(lambda: observers.close(outcome, partial(describe_end, folder.path, job)))
         if (outcome := run(agent.run())) is None:
             return None
-        outcome = replace(outcome, summary=with_counts(outcome.summary, folder.path))
+        outcome = replace(outcome, summary=with_counts(with_missing_store(outcome.summary, job), folder.path))
         for path in filter(None, (folder.path / "summary.json", summary_path)):
             try:
                 write_summary(outcome.summary, path)
@@ -150,10 +151,10 @@ def closing_text(
     from orch_core.contracts.ids import process_name
     from orch_runtime import torchrun_hint
     from orch_runtime.agent.folder import read_description
-    from orch_runtime.frontend.output import job_outcome
+    from orch_runtime.frontend.output import dashboard_command, job_outcome
     from orch_runtime.frontend.output.display import failure_text, summary_text
 
-    text, failure = summary_text(summary, path, width), summary.failure
+    text, failure = summary_text(summary, path, width) + dashboard_command.closing_line(path), summary.failure
     if failure is not None:
         text += failure_text(failure, path / "logs" / f"{process_name(failure.worker, failure.local_rank)}.out")
     if is_submitted and failure is not None and failure.exit_code == 2 and not summary.views:

@@ -47,6 +47,7 @@ def rotate(path: Path, *, lasting: str) -> None:
         with path.open("rb") as file:
             kept = [line for line in file if line.startswith(lasting.encode())][-1:]
         with contextlib.suppress(OSError):  # on a full disk the space matters more than the copy
+            _older(path).touch(0o600)  # the log may have a token, and `copy` sets the mode only after writing
             shutil.copy(path, _older(path))
         os.truncate(path, 0)
         with path.open("ab") as file:

@@ -26,7 +26,7 @@ from orch_runtime.frontend.options.option_values import OptionValues
 from orch_runtime.frontend.options.run_command import RunCommand
 from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.run_options import RunOptions
-from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.output import resume_command, start_warnings
 
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import ClusterState
@@ -107,6 +107,8 @@ class CoordinatorCommand(RunCommand):
             resume_command.resumed("coordinator", options, spec.name),
             os.getcwd(),
         )
+        for warning in start_warnings.missing_store(options):
+            click.echo(f"orch: {warning}", err=True)
         return _serve(job, CoordinatorId(given["id"]))
 
 

@@ -10,7 +10,7 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
-from orch_runtime.frontend.options import option_table
+from orch_runtime.frontend.options import option_table, required_plugins
 from orch_runtime.frontend.options.command_line import split_own
 from orch_runtime.frontend.options.option_layer import OptionLayer
 from orch_runtime.frontend.options.run_flags import FLAGS
@@ -35,8 +35,9 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
         raise click.UsageError(f"{name} and --job {job} name two jobs: give one of them")
     path = _find(name or job)
     _await_end(path)
-    missing_marks.write(path.parent, None, path.name, "")
-    described = resume_command.continued(path)
+    with required_plugins.naming_all(option_table.parse(folder.read_description(path).again[1:])):
+        missing_marks.write(path.parent, None, path.name, "")
+        described = resume_command.continued(path)
     words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
     words = _with_variables(words)
     shown = shlex.join(["orch", *resume_command.without_secrets(described, words)])

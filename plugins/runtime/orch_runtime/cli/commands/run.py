@@ -39,7 +39,7 @@ def execute(options: RunOptions) -> int:
     if options.on is not None:
         from orch_runtime.cluster.submit import launch
 
-        return launch.execute(options, options.on)
+        return launch.execute(_with_warnings(options), options.on)
     if options.detach:
         from orch_runtime.cluster.submit import local_daemon
 
@@ -60,7 +60,7 @@ def execute(options: RunOptions) -> int:
     resource_limits.prepare_host(workers, workers, options.coordinators, options.asked.procs_per_worker)
     messages = [
         *old_checkpoints.startup_messages(options),
-        *options.messages,
+        *_with_warnings(options).messages,
         *_check_location(options),
         *flags_after_script.unknown(options),
     ]
@@ -85,6 +85,12 @@ def execute(options: RunOptions) -> int:
             return run(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)
     finally:
         folder.close()
+
+
+def _with_warnings(options: RunOptions) -> RunOptions:
+    from orch_runtime.frontend.output.start_warnings import missing_store, same_command
+
+    return replace(options, messages=(*options.messages, *missing_store(options), *same_command(options)))
 
 
 def _check_location(options: RunOptions) -> list[str]:

@@ -24,7 +24,7 @@ from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.report.reporter import Reporter
 from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.frontend.agent_runner import closing_text
-from orch_runtime.frontend.output import job_outcome
+from orch_runtime.frontend.output import dashboard_command, job_outcome
 from orch_runtime.frontend.output.display import Display
 from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
 from orch_runtime.local.malloc_arenas import use_one_arena
@@ -170,7 +170,8 @@ class _Client:
         if code > 0 and code != INTERRUPTED:
             return "", code  # its last message says why
         if self._job.spec.cluster is None:
-            return "".join(f"orch: {line}\n" for line in job_outcome.describe(self._path)), max(code, FAILED)
+            text = "".join(f"orch: {line}\n" for line in job_outcome.describe(self._path))
+            return dashboard_command.closing_line(self._path) + text, max(code, FAILED)
         name = self._job.job
         return f"orch: the agent of this host has exited, but the job may continue: orch attach --job {name}\n", FAILED
 

@@ -7,6 +7,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from orch_core.cli.help_groups import ALL, help_all_option, write_groups
+from orch_runtime.frontend.options import required_plugins
 from orch_runtime.frontend.options.flag_declaration import Group
 from orch_runtime.frontend.options.flag_lists import help_groups
 from orch_runtime.frontend.options.network_options import TOKEN_FILE
@@ -16,10 +17,18 @@ class JobCommand(click.Command):
     """A command whose options are grouped by task. `--help` has the first sentence of those that are in no group."""
 
     groups: ClassVar[Mapping[str, str]] = help_groups(TOKEN_FILE)
+    #: Whether a configuration file or a resumed job can select other plugins than the command line does.
+    merges_options: ClassVar[bool] = False
 
     def __init__(self, name: str, **more: Any) -> None:
         super().__init__(name, **more)
         help_all_option(self)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        remaining = super().parse_args(ctx, args)
+        if not self.merges_options and not ctx.resilient_parsing:
+            required_plugins.require(ctx.params)
+        return remaining
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {}

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from orch_core import plugins
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.job import NEWEST, JobSpec
+from orch_runtime.frontend.options import required_plugins, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
-from orch_runtime.frontend.options import wrapped_commands
 from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.flag_declaration import DEFAULTS
 from orch_runtime.frontend.options.launcher_options import read as read_on
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunOptions:
     """Build `RunOptions` from the merged values, checking the options against each other and the plugins."""
     given = wrapped_commands.with_processes(values.by_key, split.wrapper)
+    required_plugins.require(given)
     script = split.script or ""
     installed = plugins.installed()
     location = checkpoint_location(given.get("checkpoint"))

@@ -13,7 +13,14 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent.folder import home, read_description
-from orch_runtime.frontend.options import changed_arguments, config_file, job_settings, recorded_options, resumed_job
+from orch_runtime.frontend.options import (
+    changed_arguments,
+    config_file,
+    job_settings,
+    recorded_options,
+    required_plugins,
+    resumed_job,
+)
 from orch_runtime.frontend.options.command_line import Split, script_words
 from orch_runtime.frontend.options.file_options import FileOptions
 from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
@@ -46,7 +53,8 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
     tables = config_file.load(values["config"], values["profile"])
     file = FileOptions(tables, environment | given, switched_off)
 
-    selectors, resumed = _search(file, values, split)
+    with required_plugins.naming_all(without(combined(*(table.options for table in tables), given), switched_off)):
+        selectors, resumed = _search(file, values, split)
     selected, kept = values.updated(selectors), KeptOptions(selectors | given, switched_off)
     earlier = _submission(selected, split)
     if resumed is not None or resumed_job.is_on_other_hosts(selected):

@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from orch_core import plugins
+from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.extras import install_command
@@ -41,7 +42,9 @@ def find(given: OptionValues, script: str, args: tuple[str, ...]) -> "Resumed | 
     if given["checkpoint"] == "off":
         checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
     if not location:
-        checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
+        raise PluginError(
+            f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}"
+        )
     from orch_runtime.frontend.resume import auto_resume, find_checkpoints, missing_marks
 
     where = location if given["checkpoint"] else None

@@ -17,7 +17,7 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime import torchrun_hint
-from orch_runtime.frontend.options import resumed_job, wrapped_commands
+from orch_runtime.frontend.options import option_table, required_plugins, resumed_job, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.command_line import Split, split_run, value_of, with_dashes
 from orch_runtime.frontend.options.flag_declaration import Requirement
@@ -49,6 +49,8 @@ VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
 class RunCommand(JobCommand):
     """The click command for `orch run [OPTIONS] SCRIPT [ARGS]...`, which leaves everything after SCRIPT unparsed."""
+
+    merges_options = True
 
     def __init__(self, execute: Callable[[RunOptions], int]) -> None:
         super().__init__(
@@ -93,7 +95,8 @@ class RunCommand(JobCommand):
         values = OptionValues.of(ctx)
         if split.script is None and ctx.params.get("show_config") and not resumed_job.requests(values):
             return self._merged(values, split)
-        found = wrapped_commands.unwrap(_script(split) or "", split.args, module=split.module)
+        with required_plugins.naming_all(option_table.parse(split.own), split.script or ""):
+            found = wrapped_commands.unwrap(_script(split) or "", split.args, module=split.module)
         script = checks.script_to_run(found.script, module=found.module)
         if found.wrapper is not None and VISIBLE_GPUS in found.wrapper.environment:
             os.environ[VISIBLE_GPUS] = found.wrapper.environment[VISIBLE_GPUS]  # for the default number of workers

@@ -424,7 +424,8 @@ def _views(summary: Summary) -> str:
     # view numbers are skipped if a sole coordinator loses its log
     count = views[0].number - 1 + len(views) if views else 0
     last = f", the last with {_who(views[-1].members)}" if views else ""
-    restarts = f", {counted(summary.restarts, 'restart')}" if summary.restarts else ""
+    noun = "restart" if traits_of(summary.mode).restarts_all else "replaced worker"
+    restarts = f", {counted(summary.restarts, noun)}" if summary.restarts else ""
     leaders = f", {counted(summary.leader_changes, 'change')} of the leader" if summary.leader_changes else ""
     return f"{count}{last}{restarts}{leaders}"
 

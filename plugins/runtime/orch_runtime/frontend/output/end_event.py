@@ -25,5 +25,6 @@ def describe_end(path: Path, job: JobFile, summary: Summary) -> JobEnded:
     except Exception:  # whatever the folder contains, the event must be sent
         logger.exception("event=outcome-unreadable")
         return JobEnded(summary, summary.failure.message if summary.failure else "", status)
-    is_usable = end.command and job.again[:1] != ("agent",) and not SECRET.search(end.command.replace(" ", "="))
-    return JobEnded(summary, end.why, end.command if is_usable and not has_sensitive_option(end.command) else status)
+    command = end.short_command or end.command
+    is_usable = command and job.again[:1] != ("agent",) and not SECRET.search(command.replace(" ", "="))
+    return JobEnded(summary, end.why, command if is_usable and not has_sensitive_option(command) else status)

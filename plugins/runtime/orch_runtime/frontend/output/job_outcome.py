@@ -58,6 +58,7 @@ class End:
     part: str = ""  # in a multi-host job, the folder's owner: "agent", "coordinator" or "launcher"
     mode: str = ""  # see `JobSpec.mode`
     by_guard: bool = False  # the guard has stopped the job, and `command` has any options that get past that
+    short_command: str = ""  # `orch resume NAME` if that does the same as `command`, and otherwise ""
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
@@ -81,7 +82,10 @@ class End:
                 saved += f", in the last good checkpoint {self.checkpoint.name}"
         if self.part and not script_saves:  # another host may have newer checkpoints
             way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
-        return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
+        return [
+            *([saved] if self.checkpoint is not None or not self.part else []),
+            f"{way}: {self.short_command or self.command}",
+        ]
 
 
 def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
@@ -108,6 +112,8 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     )
     if ended.how == KILLED and described.on:
         command = resume_command.attaching(described)
+    elif command and resumes and keeps and not remedy and _resume_repeats(path, current, saved):
+        ended = replace(ended, short_command=resume_command.short(current, path.name))
     return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)
 
 
@@ -154,6 +160,18 @@ def read_summary(path: Path) -> Mapping[str, Any] | None:
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"{file} cannot be read: {error}") from error
     return found if isinstance(found, dict) else None
+
+
+def _resume_repeats(path: Path, job: JobFile, saved: Saved | None) -> bool:
+    """Return whether `orch resume` is known to use the options and arguments of `job`, not those of another run."""
+    if saved is None or job.on:
+        return bool(job.on)
+    if not saved.earlier and saved.name not in job.spec.resume:  # the latest run has written the checkpoint
+        return True
+    if not scheme_of(job.spec.checkpoint):  # a remote store could keep the user waiting
+        with suppress(OrchError, OSError):
+            return resume_command.continued(path).again == job.again
+    return False
 
 
 def _observers_of(path: Path, saved: Saved) -> str:

@@ -15,7 +15,7 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
-from orch_runtime.frontend.options import recorded_options
+from orch_runtime.frontend.options import option_table, recorded_options
 from orch_runtime.frontend.options.command_line import script_words, split_own
 from orch_runtime.frontend.options.flag_lists import ways_to_resume
 from orch_runtime.frontend.options.run_flags import FLAGS
@@ -87,8 +87,24 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = (), keeps
         words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
     printable = without_secrets(job, words, are_kept=keeps_secrets)
     is_repeatable = words[0] == job.spec.mode and (job.spec.cluster is None or job.on)  # it is the job's only command
-    words = ("resume", job.job) if printable != words and is_repeatable else printable
-    program = _program()
+    return _shell_command(job, ("resume", job.job) if printable != words and is_repeatable else printable)
+
+
+def short(job: JobFile, name: str) -> str:
+    """Return `orch resume NAME` as a shell command, or "" if it would not run the `orch run` command of `job`.
+
+    Under `orch resume`, a variable such as ORCH_GUARD overrides the job's option. Under `orch run`, the option wins.
+    """
+    subcommand, *words = words_of(job)
+    recorded, variables = option_table.parse(words), option_table.of_environment(os.environ)
+    if subcommand != "run" or any(recorded.get(flag, values) != values for flag, values in variables.items()):
+        return ""
+    return _shell_command(job, ("resume", name))
+
+
+def _shell_command(job: JobFile, words: Sequence[str]) -> str:
+    """Return a shell command that runs `orch` with the arguments `words` in the job's working directory."""
+    program = program_name()
     if job.directory in ("", os.getcwd()):
         return shlex.join([program, *words])
     program = os.path.abspath(program) if os.sep in program else program
@@ -141,7 +157,7 @@ def _without(words: Sequence[str], names: Collection[str]) -> Iterator[str]:
             yield word
 
 
-def _program() -> str:
+def program_name() -> str:
     """Return the program name for a suggested command: `orch`, or the path by which this `orch` was invoked."""
     called = sys.argv[0]
     return called if Path(called).name == "orch" and shutil.which("orch") != called else "orch"

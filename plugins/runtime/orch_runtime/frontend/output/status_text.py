@@ -157,7 +157,7 @@ def _worker_tables(status: StatusJson) -> list[RenderableType]:
     rows = status.get("workers", ())
     owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
     where = ["host"] if status.get("hosts") or len({row.get("host") for row in rows} - {""}) > 1 else []
-    workers = _table(("worker", "state", "step", "shards", "pass", *owned, *where, "pid", "doing"))
+    workers = _table(("worker", "state", "step", "shard ids", "pass", *owned, *where, "pid", "doing"))
     for row in rows:
         shards = " ".join(map(str, row.get("shards", ())))
         cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""

@@ -266,7 +266,9 @@ def store_of(path: Path, spec: JobSpec) -> CheckpointStore:
     Raises ConfigurationError or PluginError.
     """
     if not spec.checkpoint:
-        raise ConfigurationError(f"job {spec.name} has no checkpoints: it ran with --checkpoint off")
+        raise ConfigurationError(
+            f"job {spec.name} has no checkpoints: it ran with --checkpoint off, or without a checkpoint plugin"
+        )
     return plugins.installed().make_checkpoint_store(
         replace(spec, name=folder.job_of(path) or spec.name).checkpoint_url(str(path.parent))
     )

@@ -1,0 +1,60 @@
+"""The check that names all missing plugins of a command in one message, with one command that installs them."""
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from orch_core import plugins
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.errors import PluginError
+from orch_core.contracts.guard import DEFAULT_GUARD
+from orch_runtime.frontend.options.flag_declaration import DEFAULTS
+from orch_runtime.frontend.options.option_table import Options
+from orch_runtime.frontend.options.run_flags import FLAGS
+
+
+def require(given: Mapping[str, Any]) -> None:
+    """Raise PluginError if click's parameters `given` select any of orch's own plugins that are not installed.
+
+    A job can run without the default checkpoint store, so that store is named only along with another missing plugin.
+    """
+    uses_default_store = "checkpoint" in given and given["checkpoint"] is None
+    plugins.installed().require([*_selected(given)], [("checkpoint", plugins.LOCAL)] if uses_default_store else [])
+
+
+@contextmanager
+def naming_all(options: Options, script: str = "") -> Iterator[None]:
+    """Replace a PluginError in a `with` block by an error that names every missing plugin of an `orch run` command.
+
+    Use this around code that loads a plugin before the job's options are merged. `options` are those known so far.
+    """
+    try:
+        yield
+    except PluginError:
+        given: dict[str, Any] = {"consensus": DEFAULTS.consensus, "sync": DEFAULTS.sync, "checkpoint": None}
+        for name, values in options.items():
+            flag = FLAGS[name]
+            given[flag.key] = flag.is_switch or (values if flag.is_repeatable else values[-1])
+        require({**given, "script": (script,)})
+        raise
+
+
+def _selected(given: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the kind and name of each plugin that the parameters of `orch run` or `orch torchrun` select."""
+    yield from ((kind, given[kind]) for kind in ("consensus", "sync", "telemetry") if given.get(kind))
+    if given.get("checkpoint") not in (None, "off"):
+        yield "checkpoint", scheme_of(given["checkpoint"]) or plugins.LOCAL
+    if given.get("guard_options"):  # without options, the default guard may be missing
+        yield "guard", given.get("guard", DEFAULT_GUARD)
+    if given.get("dashboard"):
+        yield "dashboard", given.get("dashboard_plugin") or DEFAULTS.dashboard_plugin
+    if given.get("on"):
+        yield "launch", given["on"].partition(":")[0]
+    yield from (("observer", name) for name in given.get("observer", ()))
+    if given.get("notify"):
+        yield "observer", "notify"
+    if given.get("autosave"):
+        yield "integration", "transformers"
+    if given.get("script") and not given.get("no_python"):
+        yield "wrapper", os.path.basename(given["script"][0])

@@ -1,0 +1,53 @@
+"""Warnings about a job that can start, but probably does not do what the user intends."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.summary import Summary
+from orch_runtime.agent import folder
+from orch_runtime.frontend.options.command_line import split_own, value_of
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.output import resume_command
+from orch_runtime.mode_traits import traits_of
+
+
+def missing_store(options: RunOptions) -> list[str]:
+    """Return a warning if a new job cannot write checkpoints, unless the user has turned checkpoints off."""
+    return [f"WARNING: {text}" for text in _missing_store(options.asked, (*options.implied, *options.typed))]
+
+
+def with_missing_store(summary: Summary, job: JobFile) -> Summary:
+    """Add the warning of :func:`missing_store` to the summary of a job that `orch run` has started."""
+    if job.again[:1] != ("run",):
+        return summary
+    return replace(summary, warnings=(*summary.warnings, *_missing_store(job.spec, split_own(job.again[1:]))))
+
+
+def same_command(options: RunOptions) -> list[str]:
+    """Return a note if a running job was started in this directory with the same options, script and arguments."""
+    return [
+        f"the same command is already running as job {name}, and this is a separate job; watch the earlier job with "
+        f"`orch status --watch --job {name}`, or stop it with `orch stop --job {name}`"
+        for name in [*_jobs_of_same_command(options)][:1]
+    ]
+
+
+def _missing_store(spec: JobSpec, option_words: Sequence[str]) -> list[str]:
+    if spec.checkpoint or traits_of(spec.mode).script_saves or value_of("--checkpoint", option_words) == "off":
+        return []
+    reason = plugins.missing("checkpoint", plugins.LOCAL)
+    return [f"this job writes no checkpoints and cannot be resumed, because {reason}"]
+
+
+def _jobs_of_same_command(options: RunOptions) -> Iterator[str]:
+    for path in filter(folder.is_living, folder.newest_first(folder.home())):
+        with suppress(ConfigurationError):  # the other job's folder may be damaged
+            job = folder.read_description(path)
+            is_same = job.directory == os.getcwd() and job.again == resume_command.resumed("run", options, job.job)
+            if is_same and job.job != options.job:
+                yield job.job

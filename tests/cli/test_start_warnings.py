@@ -1,0 +1,55 @@
+"""Tests of the warnings about a missing checkpoint store, and about a command that is already running."""
+
+import os
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Progress
+from orch_runtime.agent import folder as folders
+from orch_runtime.frontend.output import resume_command, start_warnings
+from orch_runtime.protocol.job_summary import summarize
+from tests.support.run_options import parse_run
+
+pytestmark = pytest.mark.usefixtures("project")
+
+
+@contextmanager
+def running(options):
+    with closing(folders.claim(folders.home(), "first")) as folder:
+        yield folder.describe(options.spec("first"), 1, resume_command.resumed("run", options, "first"), os.getcwd())
+
+
+@pytest.mark.parametrize(
+    ("store", "words", "config", "warns"),
+    [
+        ("", "train.py", "", True),
+        ("", "train.py --checkpoint off", "", True),
+        ("", "--checkpoint off train.py", "", False),
+        ("", "train.py", '[run]\ncheckpoint = "off"', False),
+        ("checkpoint-local", "train.py", "", False),
+    ],
+)
+def test_a_job_without_a_store_warns_unless_checkpoints_are_turned_off(install_only, store, words, config, warns):
+    install_only("raft", "allreduce", store)
+    Path("orch.toml").write_text(config)
+    with running(options := parse_run(words.split())) as job:
+        summary = summarize(job.spec, ClusterState(job.spec, 1.0), Progress(), JobStatus.STOPPED, 1.0, 2.0)
+    for texts in (start_warnings.missing_store(options), start_warnings.with_missing_store(summary, job).warnings):
+        assert ["no checkpoints" in text and "[checkpoint-local]" in text for text in texts] == [True] * warns
+
+
+def test_a_repeated_command_names_the_earlier_job_while_that_job_runs():
+    with running(options := parse_run(["--seed", "1", "train.py", "a"])):
+        [note] = start_warnings.same_command(options)
+    assert "`orch status --watch --job first`" in note and "`orch stop --job first`" in note
+    assert start_warnings.same_command(options) == []
+
+
+@pytest.mark.parametrize("words", ["--seed 2 train.py a", "--seed 1 train.py b"])
+def test_a_command_with_other_options_or_arguments_gets_no_note(words):
+    with running(parse_run(["--seed", "1", "train.py", "a"])):
+        assert start_warnings.same_command(parse_run(words.split())) == []
