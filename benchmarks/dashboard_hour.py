@@ -209,7 +209,7 @@ def main() -> None:
 
 
 def measure(dashboard: DashboardProcess, history_s: float, live_s: float) -> dict[str, Any]:
-    page = dashboard.start()
+    page = dashboard.start().partition("?")[0]
     feed, pid = Feed(dashboard.receiver()), int(dashboard.addresses["pid"])
     try:
         began, start_s = time.monotonic(), time.time() - history_s

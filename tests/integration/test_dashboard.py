@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Locator, expect
 
+import orch_jobs
 from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
@@ -58,6 +59,10 @@ def wait_for(what: str, found: Callable[[], Any]) -> Any:
 
 
 def page_of(job: LiveJob) -> str:
+    return printed_address(job).partition("?")[0]
+
+
+def printed_address(job: LiveJob) -> str:
     return str(wait_for("a page", lambda: re.search(r"dashboard: (http\S+)", job.output()))[1])
 
 
@@ -92,7 +97,7 @@ def test_a_job_that_has_ended_is_shown_as_it_was_whatever_modules_the_current_fo
         shown = subprocess.Popen(words, cwd=project, env=job.env, stdout=subprocess.PIPE, text=True)
         assert shown.stdout is not None
         assert select.select([shown.stdout], [], [], WAIT_S)[0]
-        page = shown.stdout.readline().split()[-1]
+        page = shown.stdout.readline().split()[-1].partition("?")[0]
         wait_for("the end on the page", lambda: ask(page, "api/v1/job")["status"]["status"] == "finished")
         assert ask(page, "api/v1/views")["views"][0]["number"] == 1
         with urllib.request.urlopen(page, timeout=2 * WAIT_S) as answer:
@@ -100,6 +105,64 @@ def test_a_job_that_has_ended_is_shown_as_it_was_whatever_modules_the_current_fo
         shown.send_signal(signal.SIGINT)
         assert shown.wait(WAIT_S) == 0
         shown.stdout.close()
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+def test_the_printed_address_shows_logs_permits_actions_and_outlives_the_job(tmp_path: Path) -> None:
+    gate, options, script = tmp_path / "gate", ["--dashboard", "--dashboard-port", "0"], tmp_path / "talks.py"
+    script.write_text(f"import os\nprint('<b>process', os.getpid(), '\\nsecond line', flush=True)\n{SMALL.read_text()}")
+    env = {"EPOCHS": EPOCHS, "GATE": str(gate), "CRAWL_AT": "100", "PAUSE": "0.2"}
+    with LiveJob(tmp_path, script, workers=2, shards=2, options=options, env=env) as job, chromium() as browser:
+        address = printed_address(job)
+        assert job.job_file()["token"] not in address
+        owner, guest = Tab(page := browser.new_page(), address), Tab(browser.new_page(), page_of(job))
+        victim = members(job.wait_settled(2))[-1]
+        job.wait_step(3)
+        job.kill_worker(victim["id"])
+        owner.open()
+        expect(page.locator("#script, #sync")).to_have_text(["talks.py", "allreduce"])
+        expect(page.locator(".figure").first).to_contain_text(f"of {STEPS}")
+        owner.show("incidents")
+        page.get_by_role("link", name=f"Last lines of {victim['id']}").click()
+        expect(page.locator("#output pre")).to_contain_text(f"<b>process {victim['pid']}")
+        page.get_by_placeholder("Search").press_sequentially("SECOND")
+        expect(page.locator("#output pre")).to_have_text("second line")
+        guest.page.goto(f"{guest.address}#logs")
+        expect(guest.page.locator("#refusal")).to_be_visible()
+        scalings = [tab.page.request.post(f"{tab.address}api/v1/scale", data={"workers": 2}) for tab in (owner, guest)]
+        assert [answer.status for answer in scalings] == [200, 401]
+        guest.page.evaluate("requestAnimationFrame = () => 0")  # as in a hidden tab
+
+        gate.touch()
+        assert job.process.wait(WAIT_S) == 0
+        expect(guest.page).to_have_title(f"Finished · {job.name}")
+        owner.show("overview")
+        expect(page.locator("#ending")).to_contain_text(json.loads(job.summary_path.read_text())["weights_sha256"])
+        loss_chart_is_right(owner, orch_jobs.curves(job.name, job.home)["loss"].tolist())
+        for name in CHARTS:
+            owner.show(name)
+        expect(page.locator(".problem:visible")).to_have_count(0)
+        guest.page.close()
+        owner.close()
+        assert not job.leftovers(WAIT_S)
+    assert f"orch dashboard --job {job.name}" in job.output()
+
+
+def loss_chart_is_right(tab: Tab, losses: list[float]) -> None:
+    """Compare the Overview's loss chart with the recorded values, and use its controls."""
+    page, model = tab.page, "Bokeh.documents[0].get_model_by_name('{}:overview:loss')".format
+    page.wait_for_function(f"{model('logged')}.data.ys[0].length === {len(losses)}")
+    assert page.evaluate(f"[...{model('logged')}.data.ys[0]]") == losses
+    chart = page.locator(".card-loss .bk-events")
+    chart.drag_to(chart, source_position={"x": 300, "y": 40}, target_position={"x": 500, "y": 200}, steps=5)
+    page.wait_for_function(f"{model('chart')}.x_range.start > 10")
+    chart.dblclick()
+    page.wait_for_function(f"{model('chart')}.x_range.start <= 0")
+    assert page.evaluate(f"[...{model('smoothed')}.data.ys[0]]") != losses
+    page.locator(".card-loss .noUi-handle").press("Home")
+    page.wait_for_function(f"{model('smoothed')}.data.ys[0][50] === {losses[50]}")
+    page.locator(".card-loss").get_by_role("button", name="Log scale").click()
+    page.wait_for_function(f"{model('chart')}?.y_scale.type === 'LogScale'")
 
 
 @pytest.mark.thorough
@@ -193,7 +256,7 @@ def test_the_buttons_scale_replace_and_remove_workers(tmp_path: Path) -> None:
     with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=options, env=env) as job, chromium() as browser:
         tab = Tab(browser.new_page(), page_of(job))
         tab.page.on("dialog", lambda dialog: dialog.accept())
-        tab.page.goto(f"{tab.address}?token={job.job_file()['token']}#cluster")
+        tab.page.goto(f"{printed_address(job)}#cluster")
         card = tab.page.locator(".card-workers")
         expect(card.locator("option")).to_have_text(["w0.1"])
         card.locator("input").fill("2")
@@ -232,7 +295,7 @@ def cluster_is_right(tab: Tab, job: LiveJob) -> None:
     for chart in CHARTS["cluster"]:
         tab.is_drawn(chart)
     tab.moves(*(chart for chart in CHARTS["cluster"] if chart not in TIMELESS))
-    wait_for("the job's own word in the header", lambda: header(tab) == said_by(job))
+    wait_for("the job's own word in the header", lambda: header(tab) == reported_by(job))
     status = job.status()
     assert status is not None
     page = tab.page.locator("#page-cluster")
@@ -251,7 +314,7 @@ def incidents_are_right(tab: Tab, job: LiveJob) -> None:
     expect(card).to_have_count(1)
     for part in PARTS:
         expect(card).to_contain_text(re.compile(rf"{part}\s*{FIGURE}"))
-    card.click()
+    card.locator("a.title").click()
     tab.is_drawn("replay")
     for part in ("recovery", *PARTS, "death", "view"):
         expect(rows(tab.page.locator("#page-incidents"), "#trace", part).first).to_be_visible()
@@ -288,6 +351,7 @@ SHOWN: dict[str, Callable[[Tab, LiveJob], None]] = {
     "overview": overview_is_right,
     "cluster": cluster_is_right,
     "incidents": incidents_are_right,
+    "logs": lambda tab, _: expect(tab.page.locator("#refusal")).to_be_visible(),
     "resources": resources_are_right,
     "alerts": alerts_are_right,
     "explore": explore_is_right,
@@ -302,6 +366,6 @@ def header(tab: Tab) -> dict[str, str | None]:
     return {name: tab.page.locator(f"#{name}").text_content() for name in ("leader", "term", "view")}
 
 
-def said_by(job: LiveJob) -> dict[str, str] | None:
+def reported_by(job: LiveJob) -> dict[str, str] | None:
     status = job.status()
     return status and {"leader": status["leader"], "term": str(status["term"]), "view": str(status["view"]["number"])}

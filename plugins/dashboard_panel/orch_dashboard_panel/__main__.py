@@ -35,13 +35,24 @@ def _run(args: argparse.Namespace, pages: PagesProcess | None) -> int:
     """Serve the dashboard and return the exit code. Its imports take seconds, during which `pages` does its own."""
     ends_with = os.getppid() if args.until_stdin_closes else 0
     from orch_dashboard_panel.job_client import JobError
-    from orch_dashboard_panel.server import ServeError, Settings, end_with_signals, existing, serve
+    from orch_dashboard_panel.server import (
+        ServeError,
+        Settings,
+        end_with_signals,
+        existing,
+        serve,
+        set_when_stdin_closes,
+    )
     from orch_dashboard_panel.sqlite_storage import HistoryError
 
     async def until_ended() -> None:
         ended = asyncio.Event()
-        end_with_signals(ended, with_stdin=args.until_stdin_closes)
-        await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, pages)
+        # `orch dashboard` and stand-ins end when they are asked to, and a job's own dashboard may linger.
+        orphaned = ended if args.all_jobs or args.stand_in else asyncio.Event()
+        end_with_signals(ended)
+        if args.until_stdin_closes:
+            set_when_stdin_closes(orphaned)
+        await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, pages, orphaned)
 
     page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url
     settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in, ends_with=ends_with)

@@ -8,26 +8,26 @@
 * Cross-site WebSockets and writes are rejected by their Origin header. A proxy may pass on the original host name in
   X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
 
-The token is either the job's token or :func:`page_token`. Only the page token is printed, because URLs leak into
-browser histories and proxy logs, and the job's token would allow running code. Either is sent as ``Authorization:
+The token is either the job's token or :func:`page_token`. The job's token is never printed, because URLs leak into
+browser histories and proxy logs, and that token would allow running code. Either is sent as ``Authorization:
 Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The cookie holds a different keyed hash,
 because other servers on this host receive the cookie too.
 
-Those tokens show one job. The Runs page shows all jobs to their owner, who has the *owner's token*, which is random and
-is sent in the same ways. It is needed on loopback too, where a forwarder can make any visitor look local.
+Those tokens show one job, without its workers' output. That output and the other jobs need the *owner's token*, which
+is random and is sent in the same ways. It is needed on loopback too, where a forwarder can make any visitor look local.
 """
 
 import hashlib
 import hmac
 import ipaddress
 from collections.abc import Collection
-from http.cookies import CookieError, SimpleCookie
 from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import orjson
 from starlette.datastructures import Headers
+from starlette.requests import cookie_parser
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
@@ -69,7 +69,7 @@ class Guard:
             names: Additional host names to treat like localhost.
             url: The dashboard's public URL behind a proxy, or "" if none is configured.
             is_private: Whether to ask for a token on loopback, too.
-            owner_token: The token that shows all jobs, or "" if there is none.
+            owner_token: The token that also shows the logs and all jobs, or "" if there is none.
         """
         self._app = app
         self._cookie = cookie_name(token)
@@ -217,11 +217,8 @@ def _query(scope: Scope) -> dict[str, list[str]]:
 
 
 def _cookie(headers: Headers, name: str) -> str:
-    try:
-        cookies = SimpleCookie(headers.get("cookie", ""))
-    except CookieError:
-        return ""
-    return cookies[name].value if name in cookies else ""
+    """Return the value of a cookie. `http.cookies` would drop all cookies if another program's is malformed."""
+    return cookie_parser("; ".join(headers.getlist("cookie"))).get(name, "")
 
 
 def _is_any(given: str, wanted: Collection[str]) -> bool:

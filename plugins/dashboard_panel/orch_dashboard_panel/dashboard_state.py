@@ -147,7 +147,7 @@ class Board:
     def insights(self) -> list[Insight]:
         """The current insights. They are computed only when somebody asks, and at most every INSIGHTS_S seconds."""
         if self._insights is None:
-            self._insights = compute(Figures(self.store, self.now_s, self.job.resumed_s))
+            self._insights = compute(Figures(self.store, self.now_s, self.job.resumed_s, self.job.spec))
             self.dismissed &= {insight.id for insight in self._insights}
         return self._insights
 
@@ -196,6 +196,12 @@ class Board:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.sender.drained(), DELIVERY_S)
         await self.sender.close()
+
+    def reopen_read_only(self) -> None:
+        """Make a closed board readable again. It writes nothing more, because a resume may move its files."""
+        self.history.reopen_read_only()
+        self._due_s.clear()
+        self._insights = None
 
     # ---- alerts
 

@@ -14,6 +14,7 @@ groups:
         keep_firing_for: 1d
         labels: {severity: critical}
         annotations:
+          condition: 'The job has failed'
           summary: 'The job has failed: {{ $labels.orch_reason }}'
           remedy: 'orch status shows what was saved, and the command that continues the job'
 
@@ -25,6 +26,7 @@ groups:
         keep_firing_for: 5s
         labels: {severity: critical}
         annotations:
+          condition: 'A worker has sent no report for 10 s'
           summary: '{{ $labels.orch_worker }} has not reported for {{ $value | humanizeDuration }}'
           remedy: 'Look at its host. If the host is gone for good: orch evict {{ $labels.orch_worker }} --dead'
       - alert: FewerWorkers
@@ -33,6 +35,7 @@ groups:
         keep_firing_for: 5s
         labels: {severity: warning}
         annotations:
+          condition: 'Fewer workers train than the job should have'
           summary: 'Only {{ $value }} workers train, fewer than there should be'
           remedy: 'orch status shows which worker is missing, and orch logs what it printed last'
       - alert: Straggler # more than 1.5 times the mean of the others, and not one that has just started or died
@@ -47,6 +50,7 @@ groups:
         keep_firing_for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'A worker computes 1.5 times as long as the others'
           summary: '{{ $labels.orch_worker }} needs {{ $value | humanizeDuration }} for a pass, more than 1.5 times as long as the others'
           remedy: 'See what else runs on its host, then: orch drain {{ $labels.orch_worker }} --replace'
       - alert: ViewChurn # by default, the fourth death in one slot within ten minutes ends the job; orch torchrun restarts all slots together
@@ -58,6 +62,7 @@ groups:
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'The same worker is replaced again and again'
           summary: 'Workers die again and again: {{ $value }} in ten minutes in the same slot {{ $labels.orch_place }}'
           remedy: 'orch logs {{ $labels.orch_place }} shows why'
       - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps; in a large job only a sample reports them
@@ -69,6 +74,7 @@ groups:
           unless on () orch_restarts_recent
         labels: {severity: warning}
         annotations:
+          condition: 'Recoveries from failures are slow'
           summary: 'Recoveries take {{ $value | humanizeDuration }} (median of the last ten minutes)'
           remedy: 'The page Incidents shows which part of a recovery takes the time'
 
@@ -82,6 +88,7 @@ groups:
         for: 8s
         labels: {severity: critical}
         annotations:
+          condition: 'The coordinators have no leader'
           summary: 'No coordinator leads: workers cannot join or be replaced, and training pauses if one fails'
           remedy: 'orch status shows whether training advances, and which coordinators are missing'
       - alert: QuorumLost # not if coordinators move: a new one has no quorum yet, and one that is cut off is replaced
@@ -90,6 +97,7 @@ groups:
         keep_firing_for: 5s
         labels: {severity: critical}
         annotations:
+          condition: 'A coordinator cannot reach a majority of the coordinators'
           summary: '{{ $labels.orch_process }} cannot reach a majority of the coordinators'
           remedy: 'Check the hosts of the other coordinators, and the network between them'
       - alert: Partition
@@ -98,6 +106,7 @@ groups:
         keep_firing_for: 5s
         labels: {severity: warning}
         annotations:
+          condition: 'Some of the processes cannot reach each other'
           summary: 'Network partitions: {{ $value }}. The Cluster page shows who cannot reach whom'
           remedy: 'Repair the network, or start the host or coordinator that is down; the processes then rejoin by themselves'
       - alert: CoordinatorLost # a busy host sends its metrics late, so only a long silence counts
@@ -108,18 +117,21 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'A coordinator has stopped reporting'
           summary: 'Only {{ $value }} coordinators report: if one more fails, workers may not be replaced any more'
           remedy: 'orch status shows which coordinator is missing: start it again'
       - alert: CoordinatorNotReplaced # if coordinators move; a new host may take some minutes to start
         expr: max_over_time(orch_coordinators_redundancy[3m]) < max_over_time(orch_coordinators_redundancy[1h])
         labels: {severity: warning}
         annotations:
+          condition: 'A lost coordinator has not been replaced'
           summary: 'A lost coordinator has no host to move to: the job survives the loss of {{ $value }} more hosts'
           remedy: 'Give the job another host'
       - alert: SubmittingHostLost
         expr: last_over_time(orch_dashboard_standin[10m]) == 1
         labels: {severity: warning}
         annotations:
+          condition: 'The host that submitted the job is gone'
           summary: 'The submitting host is lost or has left, so {{ $labels.host_name }} sends the alerts: run orch attach'
 
   - name: elections
@@ -132,6 +144,7 @@ groups:
         for: 5s
         labels: {severity: critical}
         annotations:
+          condition: 'Two coordinators lead at the same time'
           summary: '{{ $value }} coordinators act as leader at the same time'
           remedy: 'Repair the network between the coordinators; only a leader with a majority can change the job'
       - alert: TermsDiffer # with the offset, the last report of a dead leader does not count
@@ -139,6 +152,7 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'A coordinator has missed an election'
           summary: 'A coordinator is {{ $value }} terms behind: it may be cut off from the others'
           remedy: 'The page Cluster shows which one: check the network of its host'
       - alert: LeaderFlapping
@@ -146,6 +160,7 @@ groups:
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'There were more than three elections in five minutes'
           summary: 'A new leader was elected {{ $value }} times in five minutes'
           remedy: 'Check the load, the disks and the network of the hosts with coordinators'
       - alert: CommitSlow # the 90th percentile of more than twenty commits
@@ -155,6 +170,7 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'The coordinators are slow to store their decisions'
           summary: 'One commit of ten takes {{ $value | humanizeDuration }} or longer: is the disk or the network slow?'
           remedy: 'Check the network between the coordinators, and the disk of the job folder'
 
@@ -170,6 +186,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
+          condition: 'No step has ended for much longer than usual'
           summary: 'No step has finished for more than five minutes: orch status shows what each worker is doing'
       - alert: LossNotFinite
         expr: sum(orch_train_loss_ratio) != sum(orch_train_loss_ratio) or abs(sum(orch_train_loss_ratio)) == Inf
@@ -177,6 +194,7 @@ groups:
         keep_firing_for: 10s
         labels: {severity: critical}
         annotations:
+          condition: 'The loss is NaN or infinite'
           summary: 'The loss is {{ $value }}'
           remedy: 'Stop the job, and resume it from a good checkpoint: orch checkpoint ls shows them'
       - alert: LossSpike # the last minute's minimum is over twice an earlier half hour's maximum
@@ -184,6 +202,7 @@ groups:
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'The loss has been more than twice as high as before for a minute'
           summary: 'For a minute the loss has been at least {{ $value | printf "%.4g" }}, twice as much as ever in half an hour'
           remedy: 'Check the learning rate and the recent data; orch checkpoint ls shows what you can return to'
       - alert: GradientNormSpike
@@ -193,6 +212,7 @@ groups:
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'The logged gradient norm is much higher than before'
           summary: 'For a minute the gradient norm has been at least {{ $value | printf "%.4g" }}, twice as much as ever in half an hour'
           remedy: 'Check the learning rate and the recent data, or clip the gradients'
       - alert: StepsSlower # median of over ten steps in two minutes; one slot suffices, as all measure the same steps
@@ -204,6 +224,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'Steps take much longer than before'
           summary: 'A step takes {{ $value | humanizeDuration }}, more than twice as long as before'
           remedy: 'The page Overview shows which phase and which worker take the time'
 
@@ -222,6 +243,7 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'The newest checkpoint is much older than it should be'
           summary: 'The newest checkpoint is {{ $value | humanizeDuration }} old: if all workers die now, the training since then is lost'
           remedy: 'Check the space and the speed of the checkpoint store'
       # The highest count of any worker, while no newer checkpoint is complete; "given-up" is normal after a death.
@@ -232,6 +254,7 @@ groups:
           and on () min(orch_checkpoint_age_seconds) > 1.5 * min(orch_checkpoint_interval_seconds)
         labels: {severity: warning}
         annotations:
+          condition: 'Checkpoints could not be written'
           summary: '{{ $value | printf "%.0f" }} checkpoints failed in the last ten minutes: {{ $labels.orch_reason }}'
           remedy: 'Free space, or make the store writable; the page Incidents has the reason'
 
@@ -243,6 +266,7 @@ groups:
         for: 10s
         labels: {severity: warning}
         annotations:
+          condition: 'A host uses more than 90 % of its memory'
           summary: '{{ $value | humanizePercentage }} of the memory of {{ $labels.host_name }} is in use'
           remedy: 'Use fewer workers per host, or a smaller batch'
       - alert: MemoryRunsOut # it grew in both of the last two five-minute windows, so one allocation is no trend
@@ -255,6 +279,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
+          condition: 'The memory of a host will soon be full if its use keeps growing'
           summary: '{{ $labels.host_name }} will need {{ $value | humanize1024 }}B of memory in half an hour, more than it has'
           remedy: 'The page Resources shows which process grows'
       - alert: CpuSaturated # ignores hosts where the job itself uses most of the CPU time
@@ -264,6 +289,7 @@ groups:
         for: 2m
         labels: {severity: info}
         annotations:
+          condition: 'Other programs keep the CPUs of a host busy'
           summary: 'The CPUs of {{ $labels.host_name }} are {{ $value | humanizePercentage }} busy, less than half of it with this job'
           remedy: 'See what else runs on that host'
       - alert: ClockSkew
@@ -271,17 +297,20 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
+          condition: 'The clock of a host is more than 50 ms off'
           summary: 'The clock of {{ $labels.host_name }} is off by {{ $value | humanizeDuration }}'
           remedy: 'Synchronize its clock, for example with NTP'
       - alert: DeviceOutOfService
         expr: max(orch_devices_out_of_service) > 0
         labels: {severity: warning}
         annotations:
+          condition: 'orch has stopped using a faulty GPU'
           summary: 'Devices out of service: {{ $value }}. orch status shows which ones, and why'
       - alert: DeviceErrors
         expr: increase(hw_errors_total[10m]) > 0
         labels: {severity: critical}
         annotations:
+          condition: 'A GPU reports hardware errors'
           summary: '{{ $value | printf "%.0f" }} errors of device {{ $labels.hw_id }} on {{ $labels.host_name }} in ten minutes'
           remedy: 'Have the device checked; orch drain removes its worker'
 
@@ -292,11 +321,13 @@ groups:
         expr: sum by (instance) (increase(orch_telemetry_dropped_total[5m])) > 100
         labels: {severity: info}
         annotations:
+          condition: 'A process has dropped telemetry'
           summary: '{{ $labels.instance }} has dropped {{ $value | printf "%.0f" }} spans, steps or events in five minutes'
           remedy: 'Only charts are affected: check the load of its host, and its connection to the receiver'
       - alert: DashboardOverloaded # more than 1% of the points are dropped
         expr: sum(delta(orch_dashboard_dropped[5m])) > 0.01 * sum(delta(orch_dashboard_points[5m]))
         labels: {severity: warning}
         annotations:
+          condition: 'The dashboard drops more than 1 % of the telemetry'
           summary: 'The dashboard has refused {{ $value | printf "%.0f" }} points or series in five minutes'
           remedy: 'Only charts and alerts are affected: send fewer series to the dashboard'

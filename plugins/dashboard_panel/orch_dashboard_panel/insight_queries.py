@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import numpy as np
 
@@ -22,7 +23,10 @@ GONE_EVENTS = frozenset({DIED, EventKind.EXITED.log_name})
 class Figures:
     """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
 
-    def __init__(self, store: Store, now_s: float, resumed_s: float = 0.0) -> None:
+    def __init__(
+        self, store: Store, now_s: float, resumed_s: float = 0.0, spec: Mapping[str, Any] | None = None
+    ) -> None:
+        self.spec = spec or {}  # the job's settings, if they are known
         self._resumed_s = resumed_s  # older events and points are about other processes with the same ids
         self._store = store
         self.now_s = now_s
@@ -76,6 +80,11 @@ class Figures:
     def step_s(self) -> float:
         """The mean step duration over the last hour, or 0 if unknown."""
         return self.value(_STEP) or 0.0
+
+    @functools.cached_property
+    def pass_s(self) -> float:
+        """The median time that the workers need for one shard, or infinity if unknown."""
+        return float(np.median([*self.by(WORKER, "orch_pass_duration_seconds").values()] or [np.inf]))
 
     def phase_shares(self) -> dict[str, float]:
         """Return the fraction of the workers' time spent in each phase, or {} if there is too little data.

@@ -27,6 +27,9 @@ SYNC_SHARE = 0.30
 INPUT_SHARE = 0.15
 COMPUTE_SHARE = 0.40
 SHORT_PASS_S = 0.005
+SHORT_LOAD_S = 0.002  # per step; a loader process needs about as long to hand a batch over
+COMPRESSIBLE_BYTES = 2**20  # per worker and step; a smaller exchange takes as long as the network's latency
+UNCOMPRESSED: Final = ("allreduce", "paramserver")
 DEATHS = 3  # in one slot within ten minutes; by default, one more ends the job
 LOST_SHARE = 0.05  # fraction of the workers' time lost to recoveries
 CHURN = 3  # leader changes in ten minutes
@@ -70,6 +73,7 @@ class Insight:
 
 
 def straggler(figures: Figures) -> Iterator[Insight]:
+    """Yield advice if a worker is slow, unless it only shares a core with other workers, as a replacement would."""
     # early passes are slower
     settled = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
     passes = figures.by(WORKER, "quantile_over_time(0.5, orch_pass_duration_seconds[2m])")
@@ -79,7 +83,7 @@ def straggler(figures: Figures) -> Iterator[Insight]:
         if (taken := passes[worker]) < STRAGGLER_RATIO * usual or usual <= 0:
             continue
         gain = (1 / usual - 1 / taken) / speed
-        if gain < LEAST_GAIN:
+        if gain < LEAST_GAIN or taken < SHORT_PASS_S or figures.hosts.get(worker) in _crowded_hosts(figures):
             continue
         yield Insight(
             "straggler",
@@ -96,7 +100,7 @@ def straggler(figures: Figures) -> Iterator[Insight]:
 def communication_bound(figures: Figures) -> Iterator[Insight]:
     shares = figures.phase_shares()
     share = shares.get("sync", 0.0)
-    if share > SYNC_SHARE and share > shares.get("wait", 0.0):
+    if share > SYNC_SHARE and share > shares.get("wait", 0.0) and not any(small_batch(figures)):
         gain = share / (2 - share)  # twice the samples per step, with the same exchange
         yield Insight(
             "communication-bound",
@@ -105,14 +109,32 @@ def communication_bound(figures: Figures) -> Iterator[Insight]:
             "Exchanging gradients takes long",
             f"the workers spent {share:.0%} of the time on gradient sync",
             f"up to {gain:.0%} more samples/s with batches of twice the size",
-            "a larger batch_size, or a strategy that sends less: orch run --sync quantized",
+            "a larger batch_size"
+            + ", or a strategy that sends less: orch run --sync quantized" * _can_compress(figures),
             {"sync_share": share, "gain": gain},
         )
 
 
+def _can_compress(figures: Figures) -> bool:
+    """Return whether compression would save time, which needs large, uncompressed gradients that cross a network."""
+    if len({*figures.hosts.values()}) < 2 or figures.spec.get("sync", "allreduce") not in UNCOMPRESSED:
+        return False
+    sent_per_s = figures.value("max(rate(orch_sync_bytes_total[10m]))") or 0.0
+    return sent_per_s * figures.step_s > COMPRESSIBLE_BYTES
+
+
+def _crowded_hosts(figures: Figures) -> set[str]:
+    return {insight.subject for insight in oversubscribed(figures)}
+
+
 def waiting(figures: Figures) -> Iterator[Insight]:
     share = figures.phase_shares().get("wait", 0.0)
-    if share > SYNC_SHARE and not figures.has_new_view:
+    if (
+        share > SYNC_SHARE
+        and not figures.has_new_view
+        and figures.pass_s > SHORT_PASS_S
+        and not _crowded_hosts(figures)
+    ):
         yield Insight(
             "waiting",
             "job",
@@ -128,7 +150,7 @@ def waiting(figures: Figures) -> Iterator[Insight]:
 
 def input_bound(figures: Figures) -> Iterator[Insight]:
     share = figures.phase_shares().get("data", 0.0)
-    if share > INPUT_SHARE:
+    if share > INPUT_SHARE and share * figures.step_s > SHORT_LOAD_S:
         yield Insight(
             "input-bound",
             "job",
@@ -142,15 +164,12 @@ def input_bound(figures: Figures) -> Iterator[Insight]:
 
 
 def small_batch(figures: Figures) -> Iterator[Insight]:
-    shares, taken = figures.phase_shares(), figures.by(WORKER, "orch_pass_duration_seconds")
+    shares, usual = figures.phase_shares(), figures.pass_s
     compute = sum(shares.get(name, 0.0) for name in ("forward", "backward", "compute"))
-    if (
-        not shares
-        or not taken
-        or compute > COMPUTE_SHARE
-        or (usual := float(np.median([*taken.values()]))) > SHORT_PASS_S
-    ):
+    if not shares or compute > COMPUTE_SHARE or usual > SHORT_PASS_S:
         return
+    workers = int(figures.value("max(orch_view_wanted)") or 1)
+    has_spare_shards = bool(figures.spec.get("fixed_shards")) and figures.spec["shards"] > workers
     yield Insight(
         "small-batch",
         "job",
@@ -158,7 +177,7 @@ def small_batch(figures: Figures) -> Iterator[Insight]:
         "Shards are too small",
         f"a pass takes only {_time(usual)}, and all passes together {compute:.0%} of the workers' time",
         f"the other {1 - compute:.0%} of the time hardly grow with larger shards",
-        "a larger batch_size, or fewer shards: orch run --shards V",
+        "a larger batch_size" + f", or fewer shards: orch run --shards {workers}" * has_spare_shards,
         {"pass_s": usual, "compute_share": compute},
     )
 
@@ -382,7 +401,7 @@ def loss_plateau(figures: Figures) -> Iterator[Insight]:
         "The loss has stopped falling",
         f"{now:.4g} on average in the last {_time(float(times[-1] - times[0]) / 2)}, and {before:.4g} before",
         "less time spent on steps that do not help",
-        'torch.optim.lr_scheduler.ReduceLROnPlateau stepped with batch.means["loss"], or run.stop()',
+        "torch.optim.lr_scheduler.ReduceLROnPlateau stepped with the result of run.evaluate, or run.stop()",
         {"relative_change": change, "loss": now},
     )
 

@@ -23,6 +23,7 @@ DESCRIPTION, SUMMARY = "job.json", "summary.json"
 FINAL: Final = frozenset({"finished", "stopped", "failed", "interrupted"})
 UNKNOWN = "unknown"  # no status has been received yet
 AGAIN_S = 5.0  # delay before restarting a watch that has exited
+RESULT_PAUSES_S = (0, 1, 2, 4, 8, 16, 32)  # the coordinators report the job's end before its agent writes the summary
 ORDER_S = 20.0
 LAST_STATUS_S = 10.0
 LINE_LIMIT = 4 * 1024 * 1024  # bytes of one status
@@ -67,6 +68,11 @@ class Job:
         the job still runs, and that is when alerts matter.
         """
         return self.status.get("status") in FINAL and (not self.stands_in or self._is_confirmed)
+
+    @property
+    def has_result(self) -> bool:
+        """Whether the job has ended, and `status` describes how."""
+        return self.is_over and bool(self.status.get("end"))
 
     @property
     def failure(self) -> str:
@@ -139,11 +145,15 @@ class Job:
                     await asyncio.wait_for(self.ask(), LAST_STATUS_S)
 
     async def watch(self) -> None:
-        """Keep `status` up to date until the job ends or the task is cancelled."""
+        """Keep `status` up to date until it has the job's result, or the task is cancelled."""
         while not self.is_over:
             await self._read("status", "--json", "--watch")
             if not self.is_over:
                 await asyncio.sleep(AGAIN_S)
+        for pause_s in RESULT_PAUSES_S:
+            if not (self.has_result or self.stands_in):
+                await asyncio.sleep(pause_s)
+                await self.ask()
 
     async def order(self, *words: str, timeout_s: float = ORDER_S) -> str:
         """Run an `orch` subcommand such as `drain w1` on this job and return its output.

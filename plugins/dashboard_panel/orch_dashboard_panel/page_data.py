@@ -13,13 +13,14 @@ import pickle
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import orjson
 
 from orch_core.contracts.event_kinds import EventKind
-from orch_dashboard_panel import job_history
+from orch_dashboard_panel import job_history, worker_output
 from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.alerts import rule_health
 from orch_dashboard_panel.api.job import describe_views
@@ -109,8 +110,16 @@ def _catalogue(board: Board) -> list[dict[str, Any]]:
     return [asdict(one) | {"prometheus": one.prometheus, "series": n} for one, n in board.store.metrics().items()]
 
 
+def _run_folder(board: Board, runs_ago: int) -> Path:
+    return [board.job.folder, *board.job.continued][runs_ago]
+
+
 KINDS: Final[Mapping[str, Callable[..., Any]]] = {
     "status": lambda board: {**board.describe_job(), "now_s": board.now_s},
+    "spec": lambda board: board.job.spec,
+    "has_result": lambda board: board.job.has_result,
+    "log_names": lambda board, ago: asyncio.to_thread(worker_output.find_logs, _run_folder(board, ago)),
+    "logs": lambda board, ago, *rest: asyncio.to_thread(worker_output.read_excerpts, _run_folder(board, ago), *rest),
     "series": _series,
     "query": lambda board, query, period_s: asyncio.to_thread(_query, board, query, period_s),
     "catalogue": lambda board: asyncio.to_thread(_catalogue, board),

@@ -1,7 +1,7 @@
 """The routes of the pages, which pass requests on to a Panel server in a child process.
 
 Under `orch run` the child starts with the first visit, so a page that nobody opens costs nothing. Only requests that
-have passed the dashboard's access control reach it, and this module alone decides whether they see one job or all.
+have passed the dashboard's access control reach it, and this module alone decides whether they get the owner's pages.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ class PagesProxy:
         self._board, self._folder, self._process = board, board.job.folder, process
         self._data: asyncio.Server | None = None
         self._starting = asyncio.Lock()
-        self.requests = 0  # that wait for a page
+        self.visitors = 0  # open tabs, and requests that wait for a page
 
     def add_to(self, app: FastAPI) -> None:
         app.mount("/static/orch", StaticFiles(directory=Path(__file__).parent / "pages" / "static"))
@@ -76,7 +76,7 @@ class PagesProxy:
         if _is_embedded_elsewhere(request):
             raise HTTPException(403, "requests of other sites are refused")
         target = f"{_app(request)}?{quote(request.scope['query_string'], safe='%&=+')}"
-        self.requests += 1
+        self.visitors += 1
         try:
             async with asyncio.timeout(ANSWER_S):
                 reader, writer = await asyncio.open_unix_connection(await self._started())
@@ -89,13 +89,14 @@ class PagesProxy:
             why = str(error) or "its server does not answer"
             raise HTTPException(503, f"the page cannot be shown: {why}; see {self._folder / LOG}") from error
         finally:
-            self.requests -= 1
+            self.visitors -= 1
         return HTMLResponse(body, headers=HEADERS)
 
     async def _relay(self, viewer: WebSocket) -> None:
         """Pass the messages of Bokeh's protocol in both directions, until one side closes."""
         protocols = [Subprotocol(name) for name in viewer.scope["subprotocols"]] or None
         counted = None
+        self.visitors += 1
         try:
             counted = self._board.feed.join()  # the feed counts and limits all viewers
             path, url = str(await self._started()), f"ws://localhost{_app(viewer)}/ws"
@@ -110,6 +111,7 @@ class PagesProxy:
             with contextlib.suppress(RuntimeError, WebSocketDisconnect):  # it is closed already
                 await viewer.close()
         finally:
+            self.visitors -= 1
             if counted is not None:
                 self._board.feed.leave(counted)
             freed_memory.release()  # a visit also loads several MiB of scripts, which threads compress

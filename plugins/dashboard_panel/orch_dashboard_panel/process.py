@@ -1,7 +1,7 @@
 """The parent's side of the dashboard process: starting it, reading its addresses from a pipe, and stopping it.
 
 The parent holds the write end of the child's stdin. When that closes, however the parent ended, the child saves its
-history and exits.
+history and exits. If a tab is open, the child reports on its stdout that it stays instead: see `lingering`.
 """
 
 import json
@@ -9,6 +9,7 @@ import os
 import select
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from orch_dashboard_panel import rule_file_copy
 PORT = 8080
 START_S = 60.0  # enough for imports and for fetching the job's status on a busy machine
 END_S = 30.0  # enough to save the history on a busy machine
+LINGERS = b"lingers\n"
 
 
 class DashboardProcess(Dashboard):
@@ -43,7 +45,7 @@ class DashboardProcess(Dashboard):
             self._child = subprocess.Popen(
                 self._command(write_end),
                 stdin=subprocess.PIPE,
-                stdout=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
                 pass_fds=(write_end,),
                 start_new_session=True,  # Ctrl-C is for the job, which ends the dashboard last
             )
@@ -97,13 +99,15 @@ class DashboardProcess(Dashboard):
         child, self._child = self._child, None
         if child is None:
             return
-        if child.stdin is not None:
-            child.stdin.close()
-        try:
-            child.wait(END_S)
-        except subprocess.TimeoutExpired:
-            child.kill()
-            child.wait()
+        assert child.stdin is not None and child.stdout is not None
+        child.stdin.close()
+        with child.stdout:
+            if not select.select([child.stdout], [], [], END_S)[0]:
+                child.kill()
+            elif os.read(child.stdout.fileno(), len(LINGERS)) == LINGERS:
+                threading.Thread(target=child.wait, name="dashboard-reaper", daemon=True).start()
+                return
+        child.wait()
 
     def _command(self, announce: int) -> list[str]:
         package = [sys.executable, "-P", "-m", "orch_dashboard_panel", "--job-folder", str(self._folder)]

@@ -13,11 +13,11 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Awaitable, Collection, Iterator
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import urljoin
+from urllib.parse import urljoin, urlsplit
 
 import uvicorn
 from tenacity import Retrying, retry_if_result, stop_after_delay, wait_fixed
@@ -26,7 +26,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_core.network import links
-from orch_dashboard_panel import backfill, process
+from orch_dashboard_panel import backfill, lingering, process
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
@@ -49,6 +49,7 @@ NOT_ENCRYPTED = (
 )
 MESSAGE_LIMIT = 64 * 1024  # bytes of a WebSocket message from a viewer
 END_S = 2
+RESULT_S = 2.5  # the longest that an open tab makes the job wait for its final status
 PAGES_START_S = 4.0  # how long the addresses are held back for a Panel server that is still starting
 
 
@@ -82,13 +83,19 @@ class Addresses:
     note: str = ""  # a notice for the user, e.g. that the requested port was in use
     version: int = 1
     otlp_hosts: str = ""  # for the job's processes on other hosts; "": there are none
-    visit: str = ""  # the URL to open in a browser, including a token if one is needed
+    visit: str = ""  # the URL to open in a browser, with a token that permits actions
     all_jobs: str = ""  # the URL of the Runs page with the owner's token
     ends_with: int = 0  # see `Settings`
     token: str = ""  # the page's own, which actions need on loopback too
 
+    @property
+    def port(self) -> int:
+        return urlsplit(self.page).port or 0
 
-async def serve(settings: Settings, announce: Any, ended: asyncio.Event, pages: PagesProcess | None = None) -> None:
+
+async def serve(
+    settings: Settings, announce: Any, ended: asyncio.Event, pages: PagesProcess | None, orphaned: asyncio.Event
+) -> None:
     """Load a job's history and serve its dashboard until `ended` is set.
 
     Args:
@@ -96,6 +103,7 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event, pages: 
         announce: Called with the `Addresses` once all ports are listening.
         ended: Set this event to shut down.
         pages: The Panel server, if it has been started in advance.
+        orphaned: Set this event when the parent process ends. The dashboard then shuts down too, or lingers.
 
     Raises:
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
@@ -103,22 +111,25 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event, pages: 
     job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
     with _only_one(job.folder):
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
-            asking = asyncio.create_task(job.ask(), name="ask")
-            await _first(asking, ended)
-            asking.cancel()
+            await _first(job.ask(), ended.wait(), orphaned.wait())
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = Board(job, settings.rules)
         await asyncio.to_thread(board.load)
         if pages is not None:
             with contextlib.suppress(OSError):  # also a timeout: the first visit waits on, or reports the error
                 await asyncio.wait_for(pages.ready(), PAGES_START_S)
-        await serve_board(board, settings, announce, ended, pages)
+        await serve_board(board, settings, announce, ended, pages, orphaned)
 
 
 async def serve_board(
-    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, started: PagesProcess | None = None
+    board: Board,
+    settings: Settings,
+    announce: Any,
+    ended: asyncio.Event,
+    started: PagesProcess | None = None,
+    orphaned: asyncio.Event | None = None,
 ) -> None:
-    """Serve an already loaded `board` until `ended` is set, then close it. `announce` is called with the addresses."""
+    """Serve an already loaded `board` and then close it. The other arguments are those of :func:`serve`."""
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
     app = create_app(board)
@@ -136,34 +147,52 @@ async def serve_board(
     )
     page = ReverseProxyMiddleware(guarded, settings.url)
     web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
-                              timeout_graceful_shutdown=END_S), ended, priority)  # fmt: skip
+                              timeout_graceful_shutdown=END_S), ended)  # fmt: skip
     tasks = [
         asyncio.create_task(board.run(), name="board"),
         asyncio.create_task(board.job.watch(), name="watch"),
         asyncio.create_task(backfill.run(board), name="backfill"),
     ]
     otlp = OtlpPorts(board.intake, board.job)
-    try:
+    async with contextlib.AsyncExitStack() as serving, contextlib.AsyncExitStack() as recording:
+        serving.callback(listening.close)
+        serving.callback(pages.close)
+        recording.push_async_callback(board.close)
+        recording.push_async_callback(_cancel, tasks)
+        recording.push_async_callback(otlp.close)
         plainly = settings.insecure or is_loopback(settings.host)
         await otlp.open(settings.host if plainly else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
-        serving = asyncio.create_task(web.serve(sockets=[listening]), name="web")
-        addresses = _addresses(settings, listening.getsockname()[1], otlp, board.job.token, note)
-        if owner_token:
-            addresses = replace(addresses, all_jobs=urljoin(addresses.visit, f"runs?token={owner_token}"))
+        running = asyncio.create_task(web.serve(sockets=[listening]), name="web")
+        addresses = _addresses(settings, listening.getsockname()[1], otlp, board.job.token, owner_token, note)
         board.sender.page = settings.url or addresses.page
         write_atomically(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)).encode(), mode=0o600)
         announce(addresses)
-        sharing = priority.run(lambda: _waiting(board) + pages.requests)
+        sharing = priority.run(lambda: _waiting(board) + pages.visitors)
         tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
-        await serving
+        await _first(asyncio.shield(running), ended.wait(), (orphaned or ended).wait())
+        priority.hurry()
+        if pages.visitors and not (ended.is_set() or running.done()):
+            await recording.aclose()
+            await _first(_show_result(board, pages, addresses), ended.wait())
+        ended.set()
+        await running
+
+
+async def _show_result(board: Board, pages: PagesProxy, addresses: Addresses) -> None:
+    """Keep serving the closed `board` to the open tabs, if the job has just ended."""
+    job = board.job
+    board.reopen_read_only()
+    tasks = [asyncio.create_task(job.watch(), name="watch"), asyncio.create_task(board.run(), name="board")]
+    try:
+        await asyncio.wait(tasks[:1], timeout=RESULT_S)
+        if job.is_over and job.is_end_new:
+            tasks.append(asyncio.create_task(backfill.run(board), name="backfill"))
+            await lingering.linger(
+                addresses.port, lambda: pages.visitors, lambda: _addresses_in(job.folder) == addresses
+            )
     finally:
-        await otlp.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        pages.close()
-        await board.close()
-        listening.close()
+        await _cancel(tasks)
+        board.history.close()
 
 
 def _waiting(board: Board) -> int:
@@ -171,18 +200,25 @@ def _waiting(board: Board) -> int:
     return len(board.feed) + len(board.alerts.rules.receivers) + board.job.is_over
 
 
-async def _first(serving: asyncio.Task[None], ended: asyncio.Event) -> None:
-    waiting = asyncio.create_task(ended.wait())
-    await asyncio.wait({serving, waiting}, return_when=asyncio.FIRST_COMPLETED)
-    waiting.cancel()
+async def _first(*awaitables: Awaitable[object]) -> None:
+    """Wait until one of `awaitables` is done, and cancel the others."""
+    done, pending = await asyncio.wait(map(asyncio.ensure_future, awaitables), return_when=asyncio.FIRST_COMPLETED)
+    await _cancel(pending)
+    done.pop().result()
+
+
+async def _cancel(tasks: Collection[asyncio.Future[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class _Web(uvicorn.Server):
     """A web server that runs until `ended` is set."""
 
-    def __init__(self, config: uvicorn.Config, ended: asyncio.Event, priority: CpuPriority) -> None:
+    def __init__(self, config: uvicorn.Config, ended: asyncio.Event) -> None:
         super().__init__(config)
-        self._ended, self._priority = ended, priority
+        self._ended = ended
 
     async def main_loop(self) -> None:
         """Wait for the end. uvicorn would look ten times a second, on a core that training needs."""
@@ -190,7 +226,6 @@ class _Web(uvicorn.Server):
             await self.on_tick(0)  # renews the Date header
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), 1.0)
-        self._priority.hurry()
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
@@ -201,10 +236,11 @@ class _Web(uvicorn.Server):
 def existing(folder: Path) -> Addresses | None:
     """Return the addresses of the running dashboard of the job in `folder`, or None if none runs or is ready yet.
 
-    A dashboard whose parent has died is about to end, so this function waits for that.
+    A dashboard whose parent has died is about to end or is lingering, so this function ends it and waits for that.
     """
     waiting = Retrying(
         retry=retry_if_result(lambda found: found is not None and _is_orphan(found)),
+        before_sleep=lambda _: lingering.evict((_addresses_in(folder) or Addresses()).port),
         wait=wait_fixed(0.05),
         stop=stop_after_delay(process.END_S),
         retry_error_callback=lambda _: None,
@@ -237,14 +273,16 @@ def _addresses_in(folder: Path) -> Addresses | None:
         return None
 
 
-def end_with_signals(ended: asyncio.Event, *, with_stdin: bool) -> None:
-    """Make SIGTERM and SIGINT set the event `ended`; with `with_stdin`, also end of file on stdin."""
-    loop = asyncio.get_running_loop()
+def end_with_signals(ended: asyncio.Event) -> None:
+    """Make SIGTERM and SIGINT set the event `ended`."""
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
-    if with_stdin:
-        os.set_blocking(sys.stdin.fileno(), False)
-        loop.add_reader(sys.stdin.fileno(), _drain_stdin, loop, ended)
+        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+
+
+def set_when_stdin_closes(event: asyncio.Event) -> None:
+    loop = asyncio.get_running_loop()
+    os.set_blocking(sys.stdin.fileno(), False)
+    loop.add_reader(sys.stdin.fileno(), _drain_stdin, loop, event)
 
 
 def _drain_stdin(loop: asyncio.AbstractEventLoop, ended: asyncio.Event) -> None:
@@ -275,6 +313,7 @@ def _listen(host: str, port: int) -> tuple[socket.socket, str]:
     Return the socket, and a notice if the port differs. Raises ServeError.
     """
     for tried in range(port, min(port + PORTS_TRIED, 65_536)) if port else (0,):
+        lingering.evict(tried)
         try:
             listener = links.listen(host, tried)
         except ConfigurationError as error:
@@ -287,10 +326,11 @@ def _listen(host: str, port: int) -> tuple[socket.socket, str]:
     raise ServeError(f"ports {port} to {port + PORTS_TRIED - 1} are all busy: choose another --port")
 
 
-def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note: str) -> Addresses:
+def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner_token: str, note: str) -> Addresses:
+    """Return the addresses. A page that is meant for other people is announced without the owner's token."""
     host = settings.host
     page = f"http://{joined('localhost' if host == '127.0.0.1' else host, port)}/"
-    visit, notes = page, [note]
+    visit, notes = f"{page}?token={owner_token}", [note]
     if settings.url or settings.stands_in or not is_loopback(host):
         named = f"http://{joined(socket.gethostname(), port)}/" if host in ANY_ADDRESS else page
         visit = f"{settings.url or named}?token={page_token(token)}"
@@ -304,6 +344,7 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note:
         "; ".join(filter(None, notes)),
         otlp_hosts=otlp.hosts,
         visit=visit,
+        all_jobs=urljoin(visit, f"runs?token={owner_token}") if owner_token else "",
         token=page_token(token),
         ends_with=settings.ends_with,
     )

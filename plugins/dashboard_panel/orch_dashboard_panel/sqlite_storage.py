@@ -90,6 +90,7 @@ class History:
         Raises:
             HistoryError: The file cannot be opened or has another version.
         """
+        self._path = path
         self._size_limit = size_limit
         self._rows_limit = rows_limit
         self._lock = threading.Lock()
@@ -112,6 +113,12 @@ class History:
     def close(self) -> None:
         with self._lock:
             self._db.close()
+
+    def reopen_read_only(self) -> None:
+        """Open the closed database again without locks or a journal, so that another process can move the file."""
+        with self._lock:
+            uri = f"{self._path.absolute().as_uri()}?mode=ro&immutable=1"
+            self._db = sqlite3.connect(uri, uri=True, check_same_thread=False, isolation_level=None)
 
     @property
     def size_bytes(self) -> int:

@@ -24,6 +24,7 @@ CHARTS: Final = {
     "overview": ("loss", "evaluated", "throughput", "gantt", "heatmap", "lanes", "phase_times", "logged"),
     "cluster": ("members", "worker_shares", "worker_times", "terms", "heartbeats"),
     "incidents": ("replay",),
+    "logs": (),
     "resources": ("memory", "cpu", "host_cpu", "host_memory", "network", "disk"),
     "alerts": (),
     "explore": ("explore",),
@@ -31,9 +32,10 @@ CHARTS: Final = {
 TIMELESS: Final = ("worker_shares",)  # charts without a time axis
 # JavaScript that returns the x of a chart's newest numeric point, or the end of its newest bar; 0 if none.
 NEWEST_X: Final = """name => {
-  const data = Bokeh.documents[0].get_model_by_name(`${name}:data`)?.data ?? { right: [] }
-  const told = (xs, ys) => Array.from(xs).findLast((_, i) => Number.isFinite(ys[i])) ?? 0
-  return Math.max(0, ...(data.right ?? Array.from(data.xs, (xs, i) => told(xs, data.ys[i]))))
+  const source = key => Bokeh.documents[0].get_model_by_name(key)
+  const data = (source(`${name}:data`) ?? source(`smoothed:overview:${name}`))?.data ?? { right: [] }
+  const newest = (xs, ys) => Array.from(xs).findLast((_, i) => Number.isFinite(ys[i])) ?? 0
+  return Math.max(0, ...(data.right ?? Array.from(data.xs, (xs, i) => newest(xs, data.ys[i]))))
 }"""
 
 expect.set_options(timeout=WAIT_MS)
@@ -53,7 +55,8 @@ class Tab:
     """A browser tab on the dashboard, which collects page errors and unexpected requests in `faults`."""
 
     def __init__(self, page: Page, address: str) -> None:
-        self.page, self.address = page, address
+        self.page = page
+        self.address, _, self._token = address.partition("?")
         self.faults: list[str] = []
         page.set_default_timeout(WAIT_MS)
         page.on("console", lambda message: self._on_console(message.type, message.text))
@@ -63,7 +66,7 @@ class Tab:
 
     def open(self, theme: str = "dark") -> None:
         """Load the page and wait until it shows the job."""
-        self.page.goto(f"{self.address}?theme={theme}")
+        self.page.goto(f"{self.address}?theme={theme}&{self._token}".rstrip("&"))
         self.page.wait_for_selector("html[data-ready=yes]")
 
     def show(self, name: str) -> None:

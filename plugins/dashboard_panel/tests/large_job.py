@@ -35,7 +35,7 @@ from orch_core.contracts.exporter import ProcessResource
 from orch_dashboard_panel import receiver
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
-from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
+from orch_dashboard_panel.server import Settings, end_with_signals, serve_board, set_when_stdin_closes
 from orch_runtime.agent.report.journals import Journals, _Journal
 from orch_runtime.local.step_journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, StepRecord
 from orch_telemetry_otlp import gpu_metrics, system_metrics
@@ -247,9 +247,10 @@ async def played(folder: Path, workers: int, seconds: float, *, sampled: bool = 
 async def _serve(root: Path, port: int, workers: int, history_s: float) -> None:
     job = await played(root / "demo", workers, history_s)
     ended = asyncio.Event()
-    end_with_signals(ended, with_stdin=True)
+    end_with_signals(ended)
+    set_when_stdin_closes(ended)
     settings = Settings(job.folder, port=port)
-    await serve_board(job.board, settings, lambda addresses: print(addresses.visit, flush=True), ended)
+    await serve_board(job.board, settings, lambda addresses: print(addresses.page, flush=True), ended)
 
 
 def main() -> None:

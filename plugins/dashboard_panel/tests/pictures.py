@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from orch_demo.scenario_context import Stage
 from orch_testing.live import LiveJob, run_job
 
 TREE = Path(__file__).parents[3]
-WIDTH, HEIGHT, MORNING_HEIGHT = 1600, 900, 580
+WIDTH, HEIGHT, MORNING_HEIGHT = 1600, 810, 580
 SETTLED_MS = 1500  # for the charts to follow a change of the layout or the theme
 TRAINING_S = 20.0  # before the kill, and after it
 
@@ -31,18 +32,19 @@ def take(address: str, target: Path, *names: str) -> None:
         for name in names:
             tab.show("overview" if name == "morning" else name)
             if name == "incidents":
-                tab.page.locator(".incident", has_text="worker lost").first.click()
+                tab.page.locator(".incident", has_text="worker lost").locator("a.title").first.click()
             for theme in ("dark",) if name == "runs" else ("dark", "light"):
+                tab.page.emulate_media(color_scheme=theme)
                 tab.page.mouse.move(0, 0)
                 tab.page.wait_for_timeout(SETTLED_MS)
-                tab.page.screenshot(path=target / f"{name}-{theme}.png", full_page=name != "morning")
-                tab.page.locator("#theme").click()
+                tab.page.screenshot(path=target / f"{name}-{theme}.png", full_page=name not in ("morning", "overview"))
         tab.close()
 
 
 def overview(folder: Path, target: Path) -> None:
-    options = ["--dashboard", "--dashboard-port", "0", "--checkpoint-every", "100"]
-    with LiveJob(folder, TREE / "examples/bytegpt/train.py", "--epochs=100", name="bytegpt", options=options) as job:
+    script, options = folder / "train.py", ["--dashboard", "--dashboard-port", "0", "--checkpoint-every", "15s"]
+    script.write_text(re.findall(r"```python\n(.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[0])
+    with LiveJob(folder, script, name="train", shards=3, options=options) as job:
         job.wait_step(1)
         time.sleep(TRAINING_S)
         job.kill_worker("w1.1")
@@ -54,7 +56,7 @@ def simulated(_: Path, target: Path) -> None:
     command = [sys.executable, str(Path(__file__).with_name("synthetic.py")), "--accelerators"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
-        take(server.stdout.readline().strip(), target, *(name for name in CHARTS if name != "overview"))
+        take(server.stdout.readline().strip(), target, *(name for name in CHARTS if name not in ("overview", "logs")))
 
 
 def morning(folder: Path, target: Path) -> None:

@@ -25,7 +25,7 @@ from orch_core.contracts import codec
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
-from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
+from orch_dashboard_panel.server import Settings, end_with_signals, serve_board, set_when_stdin_closes
 from orch_dashboard_panel.store import Logged, Part, Phase, Span, Store
 
 HISTORY_S, EXPORT_S, STEP_S = 240.0, 0.5, 0.2
@@ -481,11 +481,12 @@ async def _serve(root: Path, port: int, url: str, workers: int, *, with_devices:
     board = Board(job)
     job.begin(board.store, workers, with_devices=with_devices)
     ended = asyncio.Event()
-    end_with_signals(ended, with_stdin=True)
+    end_with_signals(ended)
+    set_when_stdin_closes(ended)
     await serve_board(
         board,
         Settings(job.folder, port=port, url=url),
-        lambda addresses: print(addresses.visit, flush=True),
+        lambda addresses: print(addresses.visit if url else addresses.page, flush=True),
         ended,
     )
 

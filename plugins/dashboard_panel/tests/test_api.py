@@ -15,7 +15,7 @@ from starlette.testclient import TestClient
 from starlette.websockets import WebSocketDisconnect
 
 from orch_dashboard_panel import metric_spelling_hints
-from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_value, page_token
+from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_name, cookie_value, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.insights import Insight
@@ -424,6 +424,13 @@ def test_a_token_in_the_address_becomes_a_cookie_that_is_not_the_token(ask: Ask)
     assert COOKIE in cookie
     elsewhere = ask("GET", f"http://localhost:8080//evil.example?token={TOKEN}")
     assert elsewhere.headers["location"] == "/evil.example", "never to another site"
+
+
+@pytest.mark.parametrize("other", ['state={"seen":true}', "day=Thu Dec 31", "a/b=1"])
+def test_another_programs_cookie_locks_nobody_out(ask: Ask, other: str) -> None:
+    for own, code in ((cookie_value(TOKEN), 201), ("wrong", 401)):
+        headers = {"cookie": f"{other}; {cookie_name(TOKEN)}={own}"}
+        assert ask("POST", "/api/v1/silences", json={"matchers": ["a=b"]}, headers=headers).status_code == code
 
 
 def test_a_wrong_token_in_the_address_is_refused(ask: Ask) -> None:

@@ -30,7 +30,7 @@ def ended_s() -> float:
 def page(ended_s: float, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     folder = past(tmp_path_factory.mktemp("past"), ended_s - LASTED_S)
     dashboard = DashboardProcess(JobName("demo"), folder, 0)
-    yield dashboard.start()
+    yield dashboard.start().partition("?")[0]
     dashboard.close()
 
 

@@ -12,8 +12,8 @@ from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Span, Store
 
 NOW = 1_800_000_000.0
-UNITS = {"orch.pass.duration": "s", "orch.train.loss": "1", "orch.train.samples": "{sample}"}
-COUNTERS = {"orch.train.samples"}
+UNITS = {"orch.pass.duration": "s", "orch.train.loss": "1", "orch.train.samples": "{sample}", "orch.sync.bytes": "By"}
+COUNTERS = {"orch.train.samples", "orch.sync.bytes"}
 
 
 class Feed:
@@ -99,3 +99,28 @@ def test_a_place_is_drained_only_if_its_deaths_cost_more_than_it_brings(recovery
 def test_the_gravest_come_first() -> None:
     feed = Feed().line("orch.raft.term", 1, instance="c0").line("orch.train.loss", np.nan)
     assert [insight.severity for insight in compute(Figures(feed.store, NOW))] == ["critical", "info"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "sent", "sync", "is_advised"),
+    [
+        ("ab", 1e8, "allreduce", True),
+        ("aa", 1e8, "allreduce", False),
+        ("ab", 168, "allreduce", False),
+        ("ab", 1e8, "topk", False),
+    ],
+)
+def test_compression_is_advised_only_for_large_uncompressed_gradients_between_hosts(hosts, sent, sync, is_advised):
+    feed = Feed().passes(w0=0.1, w1=0.1).line("orch.sync.bytes", lambda age: sent * age, orch_worker="w0")
+    for number, host in enumerate(hosts):
+        feed.line("orch.view.number", 1, orch_worker=f"w{number}", host_name=host)
+    figures = Figures(feed.store, NOW, spec={"sync": sync})
+    figures.step_s, figures.phase_shares = 1.0, lambda: {"sync": 0.9, "forward": 0.1}
+    [insight] = insights.communication_bound(figures)
+    assert ("--sync quantized" in insight.action) is is_advised
+
+
+def test_a_tiny_model_gets_one_advice_and_no_loader_processes_or_replacements() -> None:
+    figures = Figures(Feed().passes(w0=0.0004, w1=0.0004, w2=0.0009).store, NOW)
+    figures.step_s, figures.phase_shares = 0.004, lambda: {"sync": 0.35, "wait": 0.32, "data": 0.2, "forward": 0.13}
+    assert [insight.action for insight in compute(figures)] == ["a larger batch_size"]

@@ -35,7 +35,7 @@ def test_in_the_morning_the_page_says_what_to_type_and_that_goes_on(
             expect(tab.page.locator("#said")).to_have_text("Copied.")
             assert tab.page.evaluate("navigator.clipboard.readText()") == typed
             tab.close()
-        with urllib.request.urlopen(f"{page}api/v1/steps") as answer:
+        with urllib.request.urlopen(f"{tab.address}api/v1/steps") as answer:
             *_, last = answer.read().decode().splitlines()
     finally:
         dashboard.close()

@@ -15,8 +15,10 @@ from orch_core.curves.reader import Curve
 from orch_dashboard_panel import page_data
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
-from orch_dashboard_panel.pages import Card, JobView, Line, Missing, app, incidents, resources
+from orch_dashboard_panel.pages import Card, JobView, Line, Missing, app, explore, incidents, logs, resources
 from orch_dashboard_panel.pages.content import (
+    confirmations,
+    curves,
     header,
     key_figures,
     lines,
@@ -30,6 +32,7 @@ from orch_dashboard_panel.pages.content import (
 from orch_dashboard_panel.pages.content.history import incident_of
 from orch_dashboard_panel.pages.content.job_view import Loading
 from orch_dashboard_panel.store import Span
+from orch_dashboard_panel.worker_output import Excerpt
 from synthetic import SyntheticJob, folder_of
 
 NOW_S = 1_700_000_000.0
@@ -91,9 +94,9 @@ def all_pages():
 def test_an_accuracy_that_levels_off_keeps_its_line(view):
     values = np.minimum(np.arange(200) / 20, 0.9)
     job = view({"orch.train.evaluated": [series(range(200, 0, -1), values, orch_name="accuracy")]})
-    [line] = training.evaluated(job).lines
+    [line] = curves.evaluated(job).lines
     assert np.isfinite(line.y).all()
-    assert (line.x[0], line.x[-1], line.y[-1]) == (NOW_S - 200, NOW_S - 1, 0.9)
+    assert (line.x[0] / 1000, line.x[-1] / 1000, line.y[-1]) == (NOW_S - 200, NOW_S - 1, 0.9)
 
 
 def test_sparse_old_points_keep_their_line_however_many_new_ones_follow(view):
@@ -255,3 +258,41 @@ def test_a_death_belongs_to_its_own_incident_although_another_begins_with_it():
     known = [{"run": 1, "at": at, "workers": [who]} for at, who in ((5, "w0.1"), (5, "w3.1"), (5, "w1.1"), (9, "w3.1"))]
     job = SimpleNamespace(history={"incidents": known, "runs": [{"number": 1, "started_at": 0}]})
     assert incident_of(job, {"name": "orch.died", "at_s": 5, "attributes": {"orch.worker": "w3.1"}}) is known[1]
+
+
+def recorded(*values):
+    """Return a curve that was recorded an hour ago."""
+    return Curve(np.arange(len(values)), NOW_S - 3600 + np.arange(len(values)), np.array(values, float))
+
+
+def test_the_loss_chart_has_the_whole_job_by_step_whatever_the_period(view):
+    job = view({"curves": {"train_loss": recorded(3, 2, 1), "eval/loss": recorded(4), "eval/f1": recorded(0.5)}}, 60.0)
+    trained, evaluated = curves.loss(job).lines
+    assert (curves.loss(job).axis, trained.x.tolist(), trained.y.tolist()) == ("step", [0, 1, 2], [3, 2, 1])
+    assert (evaluated.label, [line.label for line in curves.evaluated(job).lines]) == ("eval/loss", ["eval/f1"])
+    deaths = {one["step"] for one in job.history["incidents"] if one["kind"] == "worker-lost"}
+    assert deaths and deaths <= {mark.x for mark in trained.marks if mark.kind == "failure"}
+
+
+def test_explore_finds_logged_values_by_name_and_suggests_similar_names(view):
+    job = view({"curves": {"lr": recorded(0.3, 0.2), "eval/f1": recorded(0.5)}}, 7200.0)
+    assert [explore.result(job, name).lines[0].y.tolist() for name in ("lr", "f1")] == [[0.3, 0.2], [0.5]]
+    assert {"lr", "eval/f1"} <= {*explore.catalogue(job)["in queries"]}
+    with pytest.raises(Missing, match="Similar names: orch_raft_term"):
+        explore.result(job, "term")
+
+
+def test_confirmations_describe_the_main_worker_refusals_and_restarts(view):
+    removal = confirmations.for_removal(view())
+    assert "highest number instead" in removal["w0.1"] and "instead" not in removal[""]
+    assert "will refuse" in confirmations.for_removal(view(min_workers=4))[""]
+    assert "will refuse" in confirmations.for_replacement(view(workers=view().status["workers"][:1]))[""]
+    assert "All workers restart" in confirmations.for_scaling(view(mode="torchrun"))[""]
+    assert "not be bit-identical" in confirmations.for_scaling(view({"spec": {"fixed_shards": False}}))[""]
+
+
+def test_output_stays_text_and_is_only_for_the_owner(view):
+    job = view({"logs": [Excerpt("w0.1", [f"secret {TAG}"], is_complete=True)]})
+    assert "secret <mark>&lt;img</mark> src=x&gt;" in logs.output(job, "<IMG").body
+    assert "secret &lt;img" in shown(logs.Logs(is_owner=True), job)
+    assert "secret" not in shown(logs.Logs(is_owner=False), job)

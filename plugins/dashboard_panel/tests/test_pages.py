@@ -6,6 +6,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -65,7 +66,7 @@ def open_page(browser: Browser, address: str) -> Iterator[Callable[..., Tab]]:
         tab.close()
 
 
-def told(address: str, path: str) -> Any:
+def get_json(address: str, path: str) -> Any:
     with urllib.request.urlopen(f"{address}api/v1/{path}", timeout=10) as answer:
         return json.loads(answer.read())
 
@@ -93,7 +94,9 @@ def test_the_line_above_all_pages_says_who_leads(open_page: Callable[..., Tab], 
     expect(tab.page.locator("#leader")).to_have_text("c1")
     expect(tab.page.locator("#term")).to_have_text("4")
     view = tab.page.locator("#view")
-    wait_until(lambda: view.inner_text() == str(told(address, "cluster")["view"]["number"]), "the view", timeout_s=60)
+    wait_until(
+        lambda: view.inner_text() == str(get_json(address, "cluster")["view"]["number"]), "the view", timeout_s=60
+    )
     expect(tab.page.locator("#state")).to_have_text("Needs attention")
     tab.show("cluster")
     expect(tab.page.locator("#coordinators tr", has_text="leader")).to_contain_text("c1")
@@ -111,7 +114,7 @@ def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[.
     card = tab.page.locator(".incident", has_text="worker lost").first
     for text in ("was killed by signal 9", "detect", "agree", "reform", "redo", "view"):
         expect(card).to_contain_text(text)
-    card.click()
+    card.locator("a.title").click()
     expect(tab.page.locator(".incident.here")).to_have_count(1)
     tab.is_drawn("replay")
     expect(tab.page.locator("#trace")).to_contain_text("recovery")
@@ -141,8 +144,8 @@ def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab
 @pytest.mark.thorough
 @needs_chromium
 def test_checkpoints_are_triangles(open_page: Callable[..., Tab]) -> None:
-    open_page().page.wait_for_function("""() => Bokeh.documents.map(d => d.get_model_by_name("loss:marks"))
-      .find(Boolean)?.data.label.some(label => label.startsWith("checkpoint of step"))""")
+    open_page().page.wait_for_function("""() => Bokeh.documents.map(d => d.get_model_by_name("marks:overview:loss"))
+      .find(Boolean)?.data.text.some(label => label.startsWith("checkpoint of step"))""")
 
 
 @pytest.mark.thorough
@@ -175,7 +178,7 @@ def test_alerts_fire_and_are_resolved_and_insights_say_what_to_do(open_page: Cal
 
 @needs_chromium
 @pytest.mark.thorough
-def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None:
+def test_an_action_without_the_token_is_explained(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
     expect(tab.page.locator("#said")).to_contain_text("the page's token")
@@ -284,6 +287,29 @@ def test_dark_and_light(open_page: Callable[..., Tab]) -> None:
     assert tab.page.evaluate(background) == "rgb(11, 15, 20)"
 
 
+@needs_chromium
+def test_the_pages_follow_the_systems_theme_and_the_browsers_time_zone(browser: Browser, address: str) -> None:
+    tab = Tab(page := browser.new_page(color_scheme="light", timezone_id="Asia/Tokyo"), address)
+    page.goto(f"{address}#incidents")
+    at = datetime.fromtimestamp(get_json(address, "history")["incidents"][0]["at"], timezone(timedelta(hours=9)))
+    expect(page.locator(".incident .end").last).to_contain_text(f"{at:%H:%M:%S}")
+    expect(page.locator("html")).to_have_attribute("data-theme", "light")
+    page.emulate_media(color_scheme="dark")
+    expect(page.locator("html")).to_have_attribute("data-theme", "dark")
+    tab.close()
+
+
+@needs_chromium
+def test_the_api_page_lists_every_route(browser: Browser, address: str) -> None:
+    tab = Tab(page := browser.new_page(), address)
+    page.goto(f"{address}api/docs")
+    paths = page.request.get(f"{address}api/openapi.json").json()["paths"]
+    assert {*page.locator("summary code").all_inner_texts()} == {*paths}
+    page.get_by_text("/api/v1/scale").click()
+    expect(page.locator("details[open] td")).to_have_text(["workers", "body", "integer", "required", ""])
+    tab.close()
+
+
 def test_the_page_names_no_other_server(address: str) -> None:
     with urllib.request.urlopen(address, timeout=60) as answer:
         page, policy = answer.read().decode(), answer.headers["content-security-policy"]
@@ -307,7 +333,7 @@ def test_a_closed_tab_leaves_nothing(browser: Browser, address: str) -> None:
 
 def viewers(address: str, are_so_many: Callable[[float], bool]) -> bool:
     def is_so() -> bool:
-        found = told(address, "query?query=orch_dashboard_viewers")["data"]["result"]
+        found = get_json(address, "query?query=orch_dashboard_viewers")["data"]["result"]
         return bool(found) and are_so_many(float(found[0]["value"][1]))
 
     return wait_until(is_so, "the number of viewers", timeout_s=WAIT_MS / 1000, interval_s=0.25)

@@ -31,6 +31,20 @@ def orch_make_live_panel():
     return Card("Sessions", sessions)
 """
 
+WIDGETS = """
+import pandas as pd, panel as pn
+from bokeh.plotting import figure
+from orch_core.hookspecs import hookimpl
+from orch_dashboard_panel.pages import Card, Page
+
+@hookimpl
+def orch_make_live_panel():
+    plot, slider = figure(name="own", height=200, title="Title"), pn.widgets.IntSlider(label="Rows", end=5)
+    plot.line([0, 1], [0, 1])
+    table = Card("Table", lambda job: pd.DataFrame({"a": [1, 2, 3]}), controls=[slider])
+    return Page("Widgets", table, Card("Figure", lambda job: plot))
+"""
+
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason=MISSING)]
 
 
@@ -41,7 +55,8 @@ def install_panels(site: Path) -> None:
     (site / "costs.py").write_text(re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)[0])
     entries = tomllib.loads((site / "pyproject.toml").read_text())["project"]["entry-points"]["orch.panel"]
     (site / "counter.py").write_text(COUNTER)
-    entries |= {"costs": "costs", "counter": "counter", "missing": "no_such_module"}
+    (site / "widgets.py").write_text(WIDGETS)
+    entries |= {"costs": "costs", "widgets": "widgets", "counter": "counter", "missing": "no_such_module"}
     (info := site / "mine-1.0.dist-info").mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: mine\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text("[orch.panel]\n" + "".join(f"{a} = {b}\n" for a, b in entries.items()))
@@ -61,14 +76,20 @@ def test_plugins_add_cards_and_pages_and_a_tab_recovers_when_the_server_returns(
             expect(page.locator(".card-logged .legend")).to_have_text(f"{TAG} 3")
             page.get_by_role("button", name="By time").click()
             page.wait_for_function("Bokeh.documents[0].get_model_by_name('logged:data').data.xs[0][0] > 1e12")
+            tab.show("plugin_widgets")
+            expect(page.locator(".bk-slider-title", has_text="Rows")).to_have_css("color", "rgb(132, 148, 167)")
+            stripe = page.locator(".panel-df tbody tr").first
+            expect(stripe).to_have_css("color", "rgb(230, 237, 243)")
+            expect(stripe).to_have_css("background-color", "rgba(255, 255, 255, 0.055)")
+            assert page.evaluate("Bokeh.documents[0].get_model_by_name('own').background_fill_color") is None
             tab.show("plugin_costs")
             expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")
             expect(page.locator("img")).to_have_count(0)
             assert tab.faults == []
-        expect(page.locator("#connection")).to_be_visible()
+        expect(page.locator("#closed")).to_be_visible()
         with closing(DashboardProcess(JobName("demo"), folder, urlsplit(tab.address).port)) as dashboard:
-            assert dashboard.start() == tab.address
-            expect(page.locator("#connection")).to_be_hidden()
+            assert dashboard.start().partition("?")[0] == tab.address
+            expect(page.locator("#closed")).to_be_hidden()
             expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")
             tab.is_drawn("best_loss")
 

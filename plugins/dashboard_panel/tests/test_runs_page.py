@@ -32,6 +32,7 @@ from orch_core.curves.file_format import run_folder
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.process import DashboardProcess
 from orch_dashboard_panel.runs import compare, series, shared_job_cache
+from orch_dashboard_panel.runs.chart import Chart
 from orch_testing.live import LiveJob, run_job
 from proxy import NAME, Proxy, proxied
 from tests.support.recorded_jobs import STARTED_AT, finished_job
@@ -42,7 +43,7 @@ TAG = "<img src=x onerror=console.error(1)><script>"
 DATA = "name => Bokeh.documents[0].get_model_by_name(name)?.data"
 LINES = f"""name => {{
   const data = ({DATA})(name)
-  return Object.fromEntries(data.job.map((job, i) => [job, Array.from(data.xs[i], (x, j) => [x, data.ys[i][j]])]))
+  return Object.fromEntries(data.label.map((job, i) => [job, Array.from(data.xs[i], (x, j) => [x, data.ys[i][j]])]))
 }}"""
 BROKEN = """
 import panel as pn
@@ -65,13 +66,13 @@ def browser() -> Iterator[Browser]:
 
 @contextmanager
 def dashboard(home: Path, job: str, *options: str, **env: str) -> Iterator[tuple[str, str]]:
-    """Run `orch dashboard`, and yield the two addresses that it prints: the job's, and that of all jobs."""
+    """Run `orch dashboard`, and yield two addresses: the job's without its token, and that of all jobs."""
     words = [sys.executable, "-m", "orch_core.cli.main", "dashboard", "--job", job, "--port", "0", *options]
     env = {**os.environ, "ORCH_HOME": str(home), **env}
     with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as child:
         try:
             assert child.stdout is not None
-            address = child.stdout.readline().split()[-1]
+            address = child.stdout.readline().split()[-1].partition("?")[0]
             yield address, next(line for line in child.stdout if line.startswith("all your jobs:")).split()[-1]
         finally:
             child.terminate()
@@ -88,7 +89,7 @@ def listed(page: Page):
 
 def lines(page: Page, source: str, count: int) -> dict[str, list[list[float]]]:
     """Wait until a chart's source has `count` lines, and return their points by job."""
-    page.wait_for_function(f"([name, count]) => ({DATA})(name)?.job.length === count", arg=[source, count])
+    page.wait_for_function(f"([name, count]) => ({DATA})(name)?.label.length === count", arg=[source, count])
     return page.evaluate(LINES, source)
 
 
@@ -140,7 +141,7 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
             name = source.partition(":")[2]
             assert lines(page, source, 3) == {job: logged(tmp_path, job, name) for job in ("middle", "low", "high")}
         marks = page.evaluate(DATA, "marks:loss")
-        assert (marks["job"], marks["marker"]) == (["middle", "middle", "high"], ["x", "triangle", "x"])
+        assert (marks["label"], marks["marker"]) == (["middle", "middle", "high"], ["x", "triangle", "x"])
         assert marks["x"][1] == 40
 
         page.get_by_role("button", name="grad_norm").click()
@@ -149,7 +150,7 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
         page.wait_for_url(re.compile("log=1"))
         page.locator("#theme").click()
         page.reload()
-        expect(page.locator("html")).to_have_attribute("data-theme", "light")
+        expect(page.locator("html")).to_have_attribute("data-theme", "dark")
         page.wait_for_selector("html[data-ready=yes]")
         assert lines(page, "logged:loss", 3)["low"][0] == [0.0, logged(tmp_path, "low", "loss")[0][1]]
         assert page.evaluate("Bokeh.documents[0].get_model_by_name('chart:loss').y_scale.type") == "LogScale"
@@ -227,7 +228,7 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
 def test_only_the_owners_token_shows_other_jobs_and_no_other_site_connects(tmp_path: Path) -> None:
     shown = DashboardProcess(JobName("mine"), finished_job(tmp_path, "mine", {"loss": [1.0]}), 0)
     try:
-        address = f"{shown.start()}runs"
+        address = f"{shown.start().partition('?')[0]}runs"
         with pytest.raises(HTTPError, match="403") as refused:
             get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"})
         refused.value.close()
@@ -277,6 +278,23 @@ def test_the_outline_of_a_long_curve_keeps_spikes_and_gaps() -> None:
     assert {0, 17, 50_001, 99_000, 100_002} <= set(rows.tolist())
 
 
-def test_smoothing_is_not_biased_at_the_start_and_recovers_after_a_gap() -> None:
-    smooth = series.smoothed(np.array([4.0, np.inf, 1.0]), 0.5)
-    np.testing.assert_allclose(smooth, [4.0, np.nan, 2.0])
+@pytest.mark.parametrize("count", [1, 2, 3, 20, 21, 22, 500])
+def test_smoothing_does_not_lag_behind_a_falling_loss_even_at_its_ends(count: int) -> None:
+    falling = np.linspace(9, 1, count)
+    np.testing.assert_allclose(series.smoothed(falling, 21), falling)
+
+
+def test_smoothing_is_a_centered_mean_that_recovers_after_a_gap_and_a_huge_spike() -> None:
+    values = np.random.default_rng(7).random(200)
+    values[[20, 40]] = np.inf, 1e30
+    smooth = series.smoothed(values, 9)
+    assert np.flatnonzero(np.isnan(smooth)).tolist() == [20]
+    np.testing.assert_allclose(smooth[45:196], [values[at - 4 : at + 5].mean() for at in range(45, 196)])
+    assert [series.window(5000, amount) for amount in (0, 0.5, 1)] == [1, 31, 1001]
+
+
+def test_a_small_constant_gets_an_axis_of_its_own_size() -> None:
+    chart = Chart("lr", series.STEP, is_log=False)
+    chart.show([series.Trace("job", np.arange(900.0), np.full(900, 0.0003), "red")], 0.6)
+    assert chart.pane.object.y_range.default_span == 0.0003
+    assert {*chart.pane.object.select_one({"name": "smoothed:lr"}).data["ys"][0]} == {0.0003}

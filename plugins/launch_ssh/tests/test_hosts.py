@@ -127,7 +127,7 @@ def kill_both(job: Launched) -> None:
 
 def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float = -1.0) -> None:
     """Wait until the newest dashboard on `host` has a value of `metric` above `more_than` for both workers."""
-    page = re.findall(r"dashboard: (http\S+)", job.output())[-1]
+    page = re.findall(r"dashboard: (http[^?\s]+)", job.output())[-1]
     deadline = time.monotonic() + HANG_S
     found: dict[str, float] = {}
     while not {"w0.1", "w1.1"} <= {worker for worker, value in found.items() if value > more_than}:

@@ -197,6 +197,7 @@ class StatusJson(StateFields, ProgressFields, ReaderFields):
     job: str
     by: str | None  # the coordinator that has answered
     checkpoint: NotRequired[NewestCheckpoint | None]
+    total_steps: NotRequired[int | None]
     remaining_s: NotRequired[float | None]
     leader: str | None
     term: int

@@ -50,7 +50,7 @@ def events(folder, kind):
 
 
 def ask(job, path):
-    page = re.search(r"dashboard: (http://\S+?)/?$", job.output(), re.MULTILINE)[1]
+    page = re.search(r"dashboard: (http://[^/\s]+)", job.output())[1]
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{page}/api/v1/{path}") as answer:
         return json.load(answer)
 

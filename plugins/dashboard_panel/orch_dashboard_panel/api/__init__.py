@@ -1,7 +1,8 @@
 """The dashboard's HTTP API: REST under /api/v1, the WebSocket stream, /metrics and /healthz.
 
-/api/openapi.json describes the REST routes. `query` and `query_range` respond in Prometheus' format and also accept
-POST. An invalid request gets a 4xx response with a one-sentence message. Access control is in `access_control.py`.
+/api/openapi.json describes the REST routes, and /api shows that description. `query` and `query_range` respond in
+Prometheus' format and also accept POST. An invalid request gets a 4xx response with a one-sentence message. Access
+control is in `access_control.py`.
 """
 
 from collections.abc import Mapping
@@ -9,11 +10,20 @@ from typing import Any, Final
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
+from fastapi.responses import RedirectResponse
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from orch_dashboard_panel.access_control import QUERIES
-from orch_dashboard_panel.api import actions, alerts, job, metrics, spans_and_events, websocket_and_health
+from orch_dashboard_panel.api import (
+    actions,
+    alerts,
+    description_page,
+    job,
+    metrics,
+    spans_and_events,
+    websocket_and_health,
+)
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
 from orch_dashboard_panel.api.websocket_and_health import API
@@ -40,6 +50,8 @@ def create_app(board: Board) -> FastAPI:
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
     app.include_router(websocket_and_health.router(board))
+    app.add_route("/api", lambda _: description_page.render(app.openapi()), include_in_schema=False)
+    app.add_route("/api/docs", lambda _: RedirectResponse("/api"), include_in_schema=False)
     app.router.routes.extend(routes(board.intake))
     app.add_middleware(PostedQueries)
     app.add_middleware(GZipMiddleware, minimum_size=2048, compresslevel=1)

@@ -1,8 +1,8 @@
 """The Panel server behind the dashboard's pages: `python -m orch_dashboard_panel.pages JOB_FOLDER SOCKET`.
 
 It listens on a Unix socket in a private folder, and leaves access control to the dashboard. The Runs page of ``/job``
-shows the one job, and that of ``/all`` every job beside it. The socket appears when the server is ready, and the server
-exits when its standard input closes.
+shows the one job, and that of ``/all`` every job beside it. Only ``/all`` shows the workers' output. The socket appears
+when the server is ready, and the server exits when its standard input closes.
 With ``--read-ahead``, it does most of the work for the first visit of ``/all`` before that.
 """
 
@@ -35,12 +35,12 @@ CONNECT_MS = 120_000  # a session is freed if its page takes longer to connect
 CHECK_MS = 2000  # and otherwise this soon after its tab has closed
 
 
-def _session(reader: Reader, snapshot: Snapshot, job: str, scope: str) -> pn.Template:
+def _session(reader: Reader, snapshot: Snapshot, job: str, scope: str, *, is_owner: bool = False) -> pn.Template:
     document: Any = pn.state.curdoc
     document.config.update(reconnect_session=False, notify_connection_status=False)  # browser_tab.js does both
     pn.state.onload(_free_when_closed)
     pn.config.theme = "default"  # type: ignore[misc]  # whatever the URL says: see `style`
-    app = App(reader, snapshot, job)
+    app = App(reader, snapshot, job, is_owner=is_owner)
     # Without a handler, Panel shows the viewer a traceback. A strong reference would keep the session alive for good.
     pn.config.exception_handler = partial(App.show_error, weakref.proxy(app))
     return app.template(scope)
@@ -70,7 +70,7 @@ async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
     every, one = Snapshot(catalog), Snapshot(catalog, job)
     reader = Reader(socket.with_name(DATA_SOCKET), folder)
     apps: dict[str, Any] = {
-        "/all": lambda: _session(reader, every, job, f"all jobs in {catalog.home.name}"),
+        "/all": lambda: _session(reader, every, job, f"all jobs in {catalog.home.name}", is_owner=True),
         "/job": lambda: _session(reader, one, job, f"job {job} only: orch dashboard prints the link to all your jobs"),
     }
     _kept = _read_ahead(every, job) if reads_ahead else None

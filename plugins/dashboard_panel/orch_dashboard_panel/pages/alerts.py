@@ -28,17 +28,21 @@ def rules(job: JobView) -> Noted:
     book = job.fetch("rules")
     rows = [_rule(job, rule) for rule in book["rules"] if rule["kind"] != "record"]
     note = f"{len(rows)} rules{', as they were at the end' * job.is_over}; add your own in {book['file']}"
-    return Noted(table("rule|state|severity|query|for|value", rows), book["error"] or note)
+    return Noted(table("rule|state|severity|fires when|for|value", rows), book["error"] or note)
 
 
 def _rule(job: JobView, rule: Json) -> Html:
     word = "no data" if rule["state"] == "inactive" and job.status["telemetry"] != "received" else rule["state"]
     hue = "dim" if job.is_over else {"firing": "bad", "pending": "warn"}.get(word, "dim")
+    query, condition = rule["query"], rule["annotations"].get("condition")
     return row(
         bold(rule["name"]),
         colored("error", "bad") if rule["error"] else colored(word, hue),
         rule["severity"] and tag(rule["severity"], SEVERITY_HUES.get(rule["severity"], "dim")),
-        join(el("code", rule["query"]), rule["error"] and el("div.failed", rule["error"])),
+        join(
+            el("div", condition, el("span.promql", query, title=query)) if condition else el("code", query),
+            rule["error"] and el("div.failed", rule["error"]),
+        ),
         number(lasted(rule["for_s"]) if rule["for_s"] else "at once"),
         number(listed([short(one["value"]) for one in rule["values"]], 3) or DASH),
     )
@@ -51,14 +55,14 @@ def history(job: JobView) -> Html:
         state = (
             ("resolved", "ok") if one["state"] == "resolved" else ("fired", SEVERITY_HUES.get(one["severity"], "warn"))
         )
-        rows.append(row(number(when(one["at_s"], job.now_s)), tag(*state), one["summary"], kind=one["state"]))
+        rows.append(row(number(when(one["at_s"], job.now)), tag(*state), one["summary"], kind=one["state"]))
     return table("at||what", rows, unmeasured(job, NO_ALERT, NO_ALERT))
 
 
 def silences(job: JobView) -> Html:
     rows = []
     for one in job.fetch("silences"):
-        what, until = el("code", ", ".join(one["matchers"])), number(f"until {when(one['ends_s'], job.now_s)}")
+        what, until = el("code", ", ".join(one["matchers"])), number(f"until {when(one['ends_s'], job.now)}")
         end = markup.action("End", f"silences/{one['id']}", "DELETE")
         rows.append(row(what, until, dim(f"{one['creator']} {one['comment']}"), end))
     return table("what||by|", rows, "Nothing is silenced.")

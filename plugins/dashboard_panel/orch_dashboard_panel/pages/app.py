@@ -2,6 +2,7 @@
 
 import logging
 import math
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +19,7 @@ from orch_dashboard_panel.pages.content import header
 from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing
 from orch_dashboard_panel.pages.explore import Explore
 from orch_dashboard_panel.pages.incidents import Incidents
+from orch_dashboard_panel.pages.logs import Logs
 from orch_dashboard_panel.pages.overview import Overview
 from orch_dashboard_panel.pages.reader import Reader
 from orch_dashboard_panel.pages.resources import Resources
@@ -35,7 +37,7 @@ logger = logging.getLogger(__name__)
 class App:
     """The dashboard in one browser tab. `snapshot` has the jobs that its Runs page may show."""
 
-    def __init__(self, reader: Reader, snapshot: Snapshot, job: str) -> None:
+    def __init__(self, reader: Reader, snapshot: Snapshot, job: str, *, is_owner: bool) -> None:
         self._reader, self._job = reader, job
         self._document: Any = pn.state.curdoc
         self._tab = tab = BrowserTab()  # type: ignore[no-untyped-call]
@@ -44,10 +46,11 @@ class App:
             "overview": ("Overview", lambda: Overview(*cards)),
             "cluster": ("Cluster", Cluster),
             "incidents": ("Incidents", Incidents),
+            "logs": ("Logs", lambda: Logs(is_owner=is_owner)),
             "resources": ("Resources", Resources),
             "alerts": ("Alerts and insights", Alerts),
             "explore": ("Explore", lambda: Explore(tab)),
-            "runs": ("Runs", lambda: RunsPage(snapshot, [job])),
+            "runs": ("Runs", lambda: RunsPage(snapshot, [job], tab.time_zone())),
             **pages,
         }
         self._slots = {name: pn.Column(css_classes=["slot"], **STYLE) for name in self._menu}
@@ -57,6 +60,7 @@ class App:
         self._period = pn.widgets.Select(options=[*PERIODS_S], value="5 min", **style.widget(width=104))
         self._pause = pn.widgets.Toggle(label="Pause", **style.widget())
         self._name, self._changed_tick = "", 0  # the visible page, and when the viewer last changed something
+        self._unfinished = [*self._menu]  # the pages that this tab has not received since the job's end
         self._knows_job = self._is_scheduled = self._is_awaited = False
         tab.param.watch(self._on_change, ["route", "colors"])
         self._period.param.watch(self._on_change, "value")
@@ -71,7 +75,12 @@ class App:
         roots |= {"period": self._period, "pause": self._pause} | {f"page_{k}": v for k, v in self._slots.items()}
         template = pn.Template(TEMPLATE, items=roots, location=True)
         titles = {name: title for name, (title, _) in self._menu.items()}
-        for name, value in {"app_favicon": "", "scope": scope, "job": self._job, "titles": titles}.items():
+        for name, value in {
+            "app_favicon": "",
+            "scope": scope,
+            "quoted_job": shlex.quote(self._job),
+            "titles": titles,
+        }.items():
             template.add_variable(name, value)
         return template
 
@@ -89,6 +98,13 @@ class App:
             return
         self._name, self._choices[name] = name, unquote(choice) or self._choices.get(name, "")
         self._reader.listeners.add(self._schedule)
+        self._document.theme = style.THEME  # only now, because Panel sets its own when it renders the template
+        self._invalidate(name)
+        self._is_awaited, self._changed_tick = True, self._reader.tick
+        self._schedule()
+
+    def _invalidate(self, name: str) -> None:
+        """Build the page `name` unless it exists, and make its next update a complete one."""
         if name not in self._pages:
             try:
                 self._pages[name] = self._menu[name][1]()
@@ -96,11 +112,12 @@ class App:
                 self._pages[name] = Page(name, plugin_panels.failed(self._menu[name][0], error))
         if isinstance(page := self._pages[name], Page):
             page.invalidate()
-        self._is_awaited, self._changed_tick = True, self._reader.tick
-        self._schedule()
+
+    def _lacks_result(self) -> bool:
+        return self._knows_job and bool(self._unfinished) and self._reader.has_result()
 
     def _schedule(self) -> None:
-        if not self._is_scheduled and (self._is_awaited or self._tab.painted == self._tab.sent):
+        if (self._lacks_result() or self._is_awaited or self._tab.painted == self._tab.sent) and not self._is_scheduled:
             self._is_scheduled = True
             self._document.add_next_tick_callback(self._update)
 
@@ -108,9 +125,11 @@ class App:
         self._is_scheduled = False
         with pn.io.hold(self._document):
             try:
+                if self._lacks_result():
+                    self._show_result()
                 if self._is_awaited or not self._pause.value or self._name == "runs":
-                    self._show_header(self._view())
-                    self._is_awaited = not self._show_page(self._view())
+                    self._show_header(self._view(self._name))
+                    self._is_awaited = not self._show_page(self._name)
             except Loading:
                 self._is_awaited = True
                 return
@@ -118,26 +137,36 @@ class App:
                 return
             self._tab.sent += 1
 
-    def _view(self) -> JobView:
-        return self._reader.view(PERIODS_S[self._period.value], self._choices[self._name])
+    def _show_result(self) -> None:
+        """Send the final state of one more page, even to a hidden or paused tab, which may outlive the server."""
+        name = self._name if self._name in self._unfinished else self._unfinished[0]
+        self._show_header(self._view(name))
+        self._invalidate(name)
+        if self._show_page(name):
+            self._unfinished.remove(name)
+
+    def _view(self, page: str) -> JobView:
+        return self._reader.view(PERIODS_S[self._period.value], self._choices.get(page, ""), self._tab.time_zone())
 
     def _show_header(self, job: JobView) -> None:
         if not self._knows_job and job.status["status"] != "unknown":
             self._knows_job = True
             if job.is_over:  # a tab that sees the job end keeps its period
-                self._period.value = "Whole job"
+                self._period.value, self._unfinished = "Whole job", []
         put(self._facts, header.facts(job))
         put(self._clock, header.time_of_day(job))
         put(self._problems, header.problems(job))
         self._tab.param.update(title=f"{header.verdict(job)[0]} · {self._job}", is_over=job.is_over)
 
-    def _show_page(self, job: JobView) -> bool:
-        page, slot, is_loaded = self._pages[self._name], self._slots[self._name], True
+    def _show_page(self, name: str) -> bool:
+        """Update the page `name`, and return whether all of its data has been loaded."""
+        page, slot, is_loaded = self._pages[name], self._slots[name], True
         if isinstance(page, Page):
-            is_loaded = page.refresh(job, self._reader.tick, self._tab.colors)
+            is_loaded = page.refresh(self._view(name), self._reader.tick, self._tab.colors)
         else:
             page.follow()
-        if not len(slot) and (is_loaded or self._reader.tick >= self._changed_tick + PATIENCE_TICKS):
+        is_overdue = name == self._name and self._reader.tick >= self._changed_tick + PATIENCE_TICKS
+        if not len(slot) and (is_loaded or is_overdue):
             slot.param.update(objects=[page.__panel__()], css_classes=[])
             self._tab.is_ready = True
         return is_loaded

@@ -8,14 +8,19 @@ const root = document.documentElement, byId = id => document.getElementById(id)
 export function render({ model }) {
   if (root.dataset.page) return // Panel has rendered the component again
   for (const font of FONTS) document.fonts.load(font)
+  model.zone_name = Intl.DateTimeFormat().resolvedOptions().timeZone ?? ""
+  model.zone_offset_min = -new Date().getTimezoneOffset()
   followTheme(model)
   followRoute(model)
   acknowledgeUpdates(model)
   watchConnection(model)
   model.on("title", () => { document.title = model.title })
   model.on("msg:custom", ({ route, sentence }) => route ? location.assign(`#${route}`) : notify(sentence))
-  addEventListener("orch-action", ({ detail: { action, value } }) =>
-    act(JSON.parse(action, (_, part) => part === "{}" ? value : typeof part === "string" ? part.replace("{}", value) : part)))
+  addEventListener("orch-action", ({ detail: { action, value, questions } }) => {
+    const fill = (_, part) => part === "{}" ? value : typeof part === "string" ? part.replaceAll("{}", value) : part
+    const asked = JSON.parse(questions, fill)
+    if (confirm(asked[value] ?? asked[""])) act(JSON.parse(action, fill))
+  })
   document.addEventListener("click", onClick)
   // An update could replace a link of a table between the press and the release of the button.
   document.addEventListener("pointerdown", event => {
@@ -24,15 +29,13 @@ export function render({ model }) {
 }
 
 function followTheme(model) {
-  function turn(theme) {
-    root.dataset.theme = theme
-    byId("theme").textContent = theme === "dark" ? "Light" : "Dark"
-    localStorage.setItem("orch-theme", theme)
+  function report() {
+    byId("theme").textContent = root.dataset.theme === "dark" ? "Light" : "Dark"
     const style = getComputedStyle(root)
     model.colors = Object.fromEntries(COLORS.map(name => [name, style.getPropertyValue(`--${name}`).trim()]))
   }
-  turn(root.dataset.theme)
-  byId("theme").onclick = () => turn(root.dataset.theme === "dark" ? "light" : "dark")
+  report()
+  addEventListener("orch-theme", report) // see static/theme.js
 }
 
 function followRoute(model) {
@@ -64,7 +67,7 @@ function acknowledgeUpdates(model) {
 function watchConnection(model) {
   let updated = new Date(), silence
   function markOutdated() {
-    byId("updated").textContent = updated.toISOString().slice(0, 19).replace("T", " ")
+    byId("updated").textContent = updated.toLocaleString()
     root.dataset.outdated = model.is_over ? "ended" : "running"
     if (!model.is_over) document.title = "Not connected · orch"
   }
@@ -106,12 +109,11 @@ async function onClick(event) {
 }
 
 // Actions go to the REST API with the viewer's own cookie, never through Panel.
-async function act({ question, path, body, method = "POST" }) {
-  if (question && !confirm(question)) return
+async function act({ path, body, method = "POST" }) {
   try {
     const headers = { "content-type": "application/json" }
     const response = await fetch(`api/v1/${path}`, { method, headers, body: JSON.stringify(body) })
-    if (response.status === 401) return notify("This needs the page's token: open the page as /?token=TOKEN (the token is in dashboard.json).")
+    if (response.status === 401) return notify("This needs the page's token. Open the whole address that orch has printed; orch dashboard prints it again.")
     const { said, detail } = await response.json()
     notify(response.ok ? said ?? "Done." : detail)
   } catch (error) {

@@ -1,8 +1,10 @@
 """The state that a session shares with its browser tab. `browser_tab.js` is the other side."""
 
 import json
+from datetime import timedelta, timezone, tzinfo
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import panel as pn
 import param
@@ -16,6 +18,8 @@ class BrowserTab(JSComponent):
 
     route = param.String("", doc="The address after #, such as incidents/3.")
     colors = param.Dict({}, doc="The colors of the theme, which a canvas cannot take from CSS.")
+    zone_name = param.String("", doc="The browser's time zone, such as Europe/Berlin.")
+    zone_offset_min = param.Integer(0, bounds=(-1439, 1439), doc="That zone's present offset from UTC.")
     title = param.String("orch")
     is_over = param.Boolean(False, doc="Whether the job has ended, so that the page stays true without a connection.")
     is_ready = param.Boolean(False, doc="Whether a page has been sent.")
@@ -23,6 +27,13 @@ class BrowserTab(JSComponent):
     painted = param.Integer(0, doc="The newest update that the tab has painted. A hidden tab paints none.")
 
     _esm = Path(__file__).with_suffix(".js").read_text()
+
+    def time_zone(self) -> tzinfo:
+        """Return the browser's time zone, or only its present offset if this host does not know the zone."""
+        try:
+            return ZoneInfo(self.zone_name)
+        except (LookupError, ValueError, OSError):
+            return timezone(timedelta(minutes=self.zone_offset_min))
 
     def navigate(self, route: str) -> None:
         self._send_msg({"route": route})
@@ -32,14 +43,20 @@ class BrowserTab(JSComponent):
         self._send_msg({"sentence": sentence})
 
 
-def action_button(label: str, source: Any, question: str, path: str, **body: Any) -> pn.widgets.Button:
-    """Return a button with which the browser posts to the REST API, if its user confirms `question`.
+def action_button(label: str, source: Any, path: str, **body: Any) -> pn.widgets.Button:
+    """Return a button with which the browser posts to the REST API, after the question of :func:`set_questions`.
 
     "{}" stands for the value of the widget `source`. The button has no Python callback, so the API's check of the
     viewer's token is the only way to act.
     """
     button = pn.widgets.Button(label=label, **widget())
-    code = 'dispatchEvent(new CustomEvent("orch-action", { detail: { action, value: input.value } }))'
-    action = json.dumps({"question": question, "path": path, "body": body})
+    detail = "{ action, value: input.value, questions: cb_obj.origin.tags[0] }"
+    code = f'dispatchEvent(new CustomEvent("orch-action", {{ detail: {detail} }}))'
+    action = json.dumps({"path": path, "body": body})
     button.js_on_click({"input": source, "action": action}, code)
     return button
+
+
+def set_questions(button: pn.widgets.Button, questions: dict[str, str]) -> None:
+    """Set what an action button asks for each value of its widget. The key "" stands for all other values."""
+    button.tags = [json.dumps(questions)]

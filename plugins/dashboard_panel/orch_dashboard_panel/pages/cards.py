@@ -10,8 +10,9 @@ import panel as pn
 
 from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing
 from orch_dashboard_panel.pages.content.markup import Html, Noted, el, join, legend
+from orch_dashboard_panel.runs import style
 
-STYLE: Final[dict[str, Any]] = {"stylesheets": ["static/orch/style.css"], "margin": 0, "sizing_mode": "stretch_width"}
+STYLE: Final[dict[str, Any]] = {"stylesheets": [style.PAGE], "margin": 0, "sizing_mode": "stretch_width"}
 LOADING: Final = "Loading…"
 
 logger = logging.getLogger(__name__)
@@ -34,10 +35,12 @@ def controls(*widgets: Any) -> pn.Row:
     return pn.Row(*widgets, css_classes=["controls"], **STYLE)
 
 
-def offer(select: pn.widgets.Select, options: list[str]) -> None:
-    """Change the options of a widget, and keep the viewer's choice if it is among them."""
+def offer(select: pn.widgets.Select, options: list[str], default: int = 0) -> None:
+    """Change the options of a widget, and keep the viewer's choice if possible, or else choose the index `default`."""
     if options != select.options:
-        select.param.update(options=options, value=select.value if select.value in options else [*options, None][0])
+        select.param.update(
+            options=options, value=select.value if select.value in options else (options or [None])[default]
+        )
 
 
 def put(target: pn.pane.HTML, markup: Html) -> None:
@@ -54,7 +57,7 @@ class Card(pn.viewable.Viewer):
         content: Returns a string, which is shown as text, anything else that Panel can display, or None to hide the
             card. It may raise `Missing`. Any other exception is shown in this card only.
         about: A remark beside the title.
-        width: In twelfths of the page.
+        width: The width in twelfths of the page.
         controls: Widgets below the content.
         key: The card's name in style sheets and tests. Default: the name of `content`.
     """
@@ -70,6 +73,7 @@ class Card(pn.viewable.Viewer):
         self._head = pane()
         self._body: Any = None
         self._layout = pn.Column(self._head, *controls, css_classes=self._classes, **STYLE)
+        style.themed(self._layout)
         self._ticks = 2  # between two updates
         self._shown_tick: int | None = None
         self._error = ""
@@ -78,7 +82,10 @@ class Card(pn.viewable.Viewer):
         return self._layout
 
     def refresh(self, job: JobView, tick: int, colors: dict[str, str]) -> bool:
-        """Update the card if that is due, and return whether its data has been loaded."""
+        """Update the card if that is due, and return whether its data has been loaded. Only the dashboard calls this.
+
+        `job` has the newest data, `tick` counts half seconds, and `colors` are the colors of the viewer's theme.
+        """
         if self._shown_tick is not None and tick // self._ticks == self._shown_tick // self._ticks:
             return True
         self._shown_tick, content = tick, ""
@@ -114,11 +121,11 @@ class Card(pn.viewable.Viewer):
             self._set_body(self._body if "list" in getattr(self._body, "css_classes", ()) else pane("", "list"))
             put(self._body, el("div", body, id=self._key))
         elif isinstance(body, pn.viewable.Viewable):
-            self._set_body(body)
+            self._set_body(style.themed(body))
         elif type(self._body) is pn.pane.PaneBase.get_pane_type(body):
             self._body.param.update(object=body, visible=True)
         else:
-            self._set_body(pn.panel(body, **STYLE))
+            self._set_body(style.themed(pn.panel(body, margin=0, sizing_mode="stretch_width")))
 
     def _set_body(self, body: Any) -> None:
         if body is not self._body:
@@ -159,7 +166,7 @@ class Page(pn.viewable.Viewer):
         return pn.Column(*cells, css_classes=["cards"], **STYLE)
 
     def refresh(self, job: JobView, tick: int, colors: dict[str, str]) -> bool:
-        """Update the cards that are due, and return whether all have their data."""
+        """Pass `job`, `tick` and `colors` to :meth:`Card.refresh`, and return whether all cards have their data."""
         loaded = [card.refresh(job, tick, colors) for card in self._cards]
         return all(loaded)
 

@@ -16,27 +16,13 @@ from bokeh.core.property.vectorization import value
 
 from orch_dashboard_panel.pages.cards import Card, put
 from orch_dashboard_panel.pages.content import lines, markers
-from orch_dashboard_panel.pages.content.colors import GREEN, GREY, PHASES
+from orch_dashboard_panel.pages.content.colors import GREEN, GREY
 from orch_dashboard_panel.pages.content.job_view import JobView, Line
 from orch_dashboard_panel.pages.content.lines import Lines
 from orch_dashboard_panel.pages.content.timelines import Bars
+from orch_dashboard_panel.runs.style import AXIS, FONT, GRID, LOCAL_TIME_TICKS, NUMBER_TICKS, PLOT
 
-FONT: Final = "Inter, Roboto, sans-serif"
 LABEL: Final[dict[str, Any]] = {"text_font": value(FONT), "text_font_size": "10px", "text_font_style": "bold"}
-AXIS: Final[dict[str, Any]] = {
-    **dict.fromkeys(("axis_line_color", "major_tick_line_color", "minor_tick_line_color")),
-    "major_label_text_font": FONT,
-}
-CLOCK: Final[dict[str, Any]] = {
-    **dict.fromkeys(("seconds", "minsec", "minutes"), "%T"),
-    "milliseconds": "%T.%3N",
-    "hourmin": "%H:%M",
-    "hours": "%H:%M",
-    "days": "%F",
-}
-NUMBERS: Final = """const size = Math.abs(tick)
-const [unit, sign] = size >= 1e9 ? [1e9, " G"] : size >= 1e6 ? [1e6, " M"] : size >= 1e4 ? [1e3, " k"] : [1, ""]
-return Number((tick / unit).toPrecision(4)) + sign"""
 TICKS_S: Final = (0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200)
 ROW_HEIGHT, TICK_WIDTH, USUAL_WIDTH = 13, 95, 500  # pixels
 BARS_PER_S, MOST_TICKS = 1000, 8  # a denser chart is updated less often
@@ -66,7 +52,9 @@ class _ChartCard(Card):
             self._is_time = chart.is_time
             self._plot.below[0].update(
                 ticker=models.FixedTicker() if chart.is_time else models.BasicTicker(min_interval=1),
-                formatter=models.DatetimeTickFormatter(**CLOCK) if chart.is_time else models.NumeralTickFormatter(),
+                formatter=models.CustomJSTickFormatter(code=LOCAL_TIME_TICKS)
+                if chart.is_time
+                else models.NumeralTickFormatter(),
             )
         if chart.is_time:  # Bokeh's DatetimeTicker consists of a dozen models
             least_s = (chart.end - chart.start) * TICK_WIDTH / self._pixels()
@@ -80,9 +68,7 @@ class _ChartCard(Card):
     def _new_plot(self) -> models.Plot:
         plot = models.Plot(
             x_range=models.Range1d(syncable=False), y_range=models.Range1d(syncable=False),
-            below=[models.LinearAxis(**AXIS)], left=[models.LinearAxis(**AXIS)], title=None, toolbar_location=None,
-            height=self._height, sizing_mode="stretch_width", frame_align=False, min_border_top=6, min_border_right=10,
-            background_fill_color=None, border_fill_color=None, outline_line_color=None,
+            below=[models.LinearAxis(**AXIS)], left=[models.LinearAxis(**AXIS)], height=self._height, **PLOT,
         )  # fmt: skip
         if self._pans:
             plot.add_tools(models.PanTool(dimensions="width"))
@@ -116,7 +102,13 @@ class _ChartCard(Card):
 class LineCard(_ChartCard):
     """A `Card` whose `content` returns `Line` objects, which it draws over the period that the viewer has chosen.
 
-    `height` is in pixels. With `pans`, the viewer can drag the chart sideways.
+    Args:
+        title: The heading.
+        content: A function that receives a `JobView`, and returns a list of `Line` objects, or None to hide the card.
+        about: A remark beside the title.
+        height: The chart's height in pixels.
+        pans: Whether the viewer can drag the chart sideways.
+        **options: The other arguments of `Card`, such as `width` and `controls`.
     """
 
     _most_flags = 0
@@ -124,8 +116,8 @@ class LineCard(_ChartCard):
     def _new_plot(self) -> models.Plot:
         plot: Any = super()._new_plot()
         ticker = models.BasicTicker(desired_num_ticks=5)
-        plot.left[0].update(ticker=ticker, formatter=models.CustomJSTickFormatter(code=NUMBERS))
-        plot.add_layout(models.Grid(dimension=1, ticker=ticker, grid_line_color=GREY, grid_line_alpha=0.16))
+        plot.left[0].update(ticker=ticker, formatter=models.CustomJSTickFormatter(code=NUMBER_TICKS))
+        plot.add_layout(models.Grid(dimension=1, ticker=ticker, **GRID))
         return plot  # type: ignore[no-any-return]
 
     def _show(self, content: Lines | Sequence[Line], job: JobView, colors: dict[str, str]) -> None:
@@ -145,11 +137,6 @@ class LineCard(_ChartCard):
         self._layer(
             "dots", lambda: [models.Scatter(size=5, fill_color="color", line_color=None)], "@y",
             x=[self._x(x) for x, _, _ in dots], y=[y for _, y, _ in dots], color=[color for _, _, color in dots],
-        )  # fmt: skip
-        self._layer(
-            "marks", lambda: [models.Scatter(marker="triangle", size=8, fill_color=PHASES["checkpoint"], line_width=0)],
-            "@label", x=[self._x(mark.at_s) for mark in chart.marks], label=[mark.label for mark in chart.marks],
-            y=[low + 0.03 * (high - low)] * len(chart.marks),
         )  # fmt: skip
         places = markers.placed(chart.flags, chart.start, chart.end, self._pixels())
         # Bokeh's Text fails if it is painted while its colour column shrinks, so invisible flags keep the length.

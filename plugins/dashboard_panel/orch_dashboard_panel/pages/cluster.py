@@ -4,10 +4,19 @@ from collections.abc import Mapping
 
 import panel as pn
 
-from orch_dashboard_panel.pages.browser_tab import action_button
+from orch_dashboard_panel.pages.browser_tab import action_button, set_questions
 from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, offer, pane
 from orch_dashboard_panel.pages.charts import BarCard, LineCard
-from orch_dashboard_panel.pages.content import lines, lists, membership, processes, reach, steps, timelines
+from orch_dashboard_panel.pages.content import (
+    confirmations,
+    lines,
+    lists,
+    membership,
+    processes,
+    reach,
+    steps,
+    timelines,
+)
 from orch_dashboard_panel.pages.content.job_view import JobView, shared
 from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, clamped, dim, number, row, table
 from orch_dashboard_panel.pages.content.units import DASH, natural, slot, when
@@ -36,7 +45,7 @@ class Cluster(Page):
             ],
             LineCard("Computing time", steps.worker_times, width=4),
             LineCard("Raft term", terms, "per coordinator", width=4),
-            LineCard("Heartbeat age", heartbeats, "s since the leader last heard from a worker", width=4),
+            LineCard("Heartbeat age", heartbeats, "seconds since a worker's last report to the leader", width=4),
             UrgentCard("Events", lists.events, lists.ABOUT_EVENTS, width=12),
         )
 
@@ -47,23 +56,27 @@ class Workers(Card):
     def __init__(self) -> None:
         self._worker = pn.widgets.Select(**widget(width=100))
         self._wanted = pn.widgets.IntInput(value=None, start=1, end=10_000, **widget(width=90))
-        question = "Remove {} from the job? The job then has one worker less; the others continue."
-        remove = action_button("Remove", self._worker, question, "workers/{}/drain", replace=False)
-        question = "Replace {} by a new worker? The others continue."
-        replace = action_button("Replace", self._worker, question, "workers/{}/drain", replace=True)
-        question = "Change the number of workers to {}? Training continues meanwhile."
-        scale = action_button("Scale", self._wanted, question, "scale", workers="{}")
+        remove = action_button("Remove", self._worker, "workers/{}/drain", replace=False)
+        replace = action_button("Replace", self._worker, "workers/{}/drain", replace=True)
+        scale = action_button("Scale", self._wanted, "scale", workers="{}")
+        self._questions = {
+            remove: confirmations.for_removal,
+            replace: confirmations.for_replacement,
+            scale: confirmations.for_scaling,
+        }
         unit = pane("workers").clone(sizing_mode=None, align="center")
         self._drains = self._worker, remove, replace
-        self._orders = controls(*self._drains, pn.Spacer(width=12), self._wanted, unit, scale)
-        super().__init__("Workers", self._table, controls=[self._orders], key="workers")
+        self._buttons = controls(*self._drains, pn.Spacer(width=12), self._wanted, unit, scale)
+        super().__init__("Workers", self._table, controls=[self._buttons], key="workers")
 
     def _table(self, job: JobView) -> Noted:
         members = sorted((one["id"] for one in processes.shown_workers(job) if one["state"] == "member"), key=natural)
-        self._orders.visible = bool(processes.shown_workers(job))
-        offer(self._worker, members)
+        self._buttons.visible = bool(processes.shown_workers(job))
+        offer(self._worker, members, default=-1)  # not the main worker, which cannot simply be removed
+        for button, questions in self._questions.items():
+            set_questions(button, questions(job))
         for control in self._drains:
-            control.disabled = not members
+            control.disabled = not members or bool(job.status.get("mode"))  # under orch torchrun no worker leaves alone
         self._wanted.value = self._wanted.value or job.status.get("wanted") or None
         return processes.workers(job)
 
@@ -75,7 +88,7 @@ def views(job: JobView) -> Html:
         members = view.get("members", DASH)
         cells = (
             bold(view["number"]),
-            when(view["at_s"], job.now_s),
+            when(view["at_s"], job.now),
             len(members) if isinstance(members, list) else members,
         )
         rows.append(row(*map(number, cells), view.get("cause"), dim(clamped(view.get("reason")))))

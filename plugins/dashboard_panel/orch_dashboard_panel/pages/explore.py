@@ -1,5 +1,7 @@
-"""The Explore page, which charts any metric or query and exports it as JSON or CSV."""
+"""The Explore page, which charts any logged value, metric or query and exports it as JSON or CSV."""
 
+import difflib
+import json
 import re
 from typing import Final
 from urllib.parse import quote, urlencode
@@ -11,14 +13,17 @@ import panel as pn
 from orch_dashboard_panel.pages.browser_tab import BrowserTab
 from orch_dashboard_panel.pages.cards import Card, Page, controls, pane, put
 from orch_dashboard_panel.pages.charts import LineCard
+from orch_dashboard_panel.pages.content import training
 from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unmeasured
 from orch_dashboard_panel.pages.content.lines import Lines, over_time
 from orch_dashboard_panel.pages.content.markup import Html, el, link
+from orch_dashboard_panel.pages.content.units import listed
 from orch_dashboard_panel.runs.style import widget
+from orch_jobs.curve_table import EVALUATED
 
 LINES_LIMIT = 40
-FIRST_QUERY: Final = "orch_train_loss_ratio"
-HINT: Final = "a metric or a query, such as rate(orch_train_samples_total[10s])"
+FIRST_QUERY: Final = "loss"
+HINT: Final = "a logged value, a metric or a query, such as rate(orch_train_samples_total[10s])"
 SELECTOR: Final = re.compile(r"\b[a-zA-Z_][\w:]*+\s*+(\{[^}]*\})?(?=\s*(\[|$|\)))")
 COLUMNS: Final = {"metric": "19%", "kind": "7%", "unit": "7%", "series": "5%", "in queries": "22%", "meaning": "39%"}
 
@@ -54,7 +59,7 @@ class Explore(Page):
         if (query := job.choice or FIRST_QUERY) != self._shown:
             self._shown = query
             self._query.param.update(value=query, value_input=query)
-            put(self._exports, exports(query))
+        put(self._exports, exports(_selector(name) if (name := _logged_name(job, query)) else query))
         return result(job, query)
 
     def _catalogue(self, job: JobView) -> pn.widgets.Tabulator:
@@ -65,7 +70,12 @@ class Explore(Page):
 
 @shared
 def result(job: JobView, query: str) -> Lines:
+    if name := _logged_name(job, query):
+        return training.logged(job, name, False)
     found = job.query(query)
+    if not found and query.isidentifier() and query not in (known := [*catalogue(job)["in queries"]]):
+        similar = [name for name in known if query.lower() in name.lower()] or difflib.get_close_matches(query, known)
+        raise Missing(f"Nothing called {query} has values." + f" Similar names: {listed(similar)}." * bool(similar))
     if job.is_large:
         found.sort(key=lambda line: -np.nan_to_num(line.y[-1]))
     which = f"; the {'highest' if job.is_large else 'first'} {LINES_LIMIT} are shown" * (len(found) > LINES_LIMIT)
@@ -82,16 +92,32 @@ def exports(query: str) -> Html:
 
 @shared
 def catalogue(job: JobView) -> pd.DataFrame:
-    rows = []
+    rows = [(_link(name, name), "logged", "", 1, name, "Logged by the script") for name in training.logged_names(job)]
     for one in sorted(job.fetch("catalogue"), key=lambda one: one["name"]):
         query = name = one["prometheus"]
         if one["kind"] == "histogram":
             query = f"histogram_quantile(0.5, sum by (le) (rate({name}_bucket[30s])))"
-        metric = el("b", link("a", _route(query), one["name"]), title=one["name"])  # the column sorts by this title
-        rows.append((str(metric), str(one["kind"]), one["unit"], one["series"], name, one["description"]))
+        rows.append((_link(one["name"], query), str(one["kind"]), one["unit"], one["series"], name, one["description"]))
     if not rows:
         raise Missing(unmeasured(job, "There are no metrics yet."))
     return pd.DataFrame(rows, columns=[*COLUMNS])
+
+
+def _logged_name(job: JobView, query: str) -> str | None:
+    """Return the name of the logged value or evaluation that `query` names, if there is one."""
+    return next((name for name in (query, EVALUATED + query) if name in training.logged_names(job)), None)
+
+
+def _selector(logged: str) -> str:
+    """Return the PromQL selector of a logged value."""
+    if logged == "loss":
+        return "orch_train_loss_ratio"
+    kind = "evaluated" if logged.startswith(EVALUATED) else "logged"
+    return f"orch_train_{kind}_ratio{{orch_name={json.dumps(logged.removeprefix(EVALUATED), ensure_ascii=False)}}}"
+
+
+def _link(name: str, query: str) -> str:
+    return str(el("b", link("a", _route(query), name), title=name))  # the column sorts by this title
 
 
 def _route(query: str) -> str:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from typing import Any, Final
 
+from orch_dashboard_panel.pages import logs
 from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.charts import BarCard
 from orch_dashboard_panel.pages.content import history, job_summary, lists, markup, timelines
@@ -13,10 +14,10 @@ from orch_dashboard_panel.pages.content.units import count, lasted, listed, mome
 
 AROUND_S = 1.0
 ARRIVAL_S = 15.0  # how long the telemetry of an incident may be on its way
-SPANS_LIMIT = 80
+SPANS_LIMIT, LINKS_LIMIT = 80, 8
 UNREAD: Final = "The job's history has not been read yet."
 COUNTS: Final = {
-    "runs": "the first, and each resume",
+    "runs": "starts of this job: the first, and each resume",
     "incidents": "of all kinds",
     "failures": "lost workers and broken runs",
     "lost_workers": "died or were removed",
@@ -51,7 +52,7 @@ def counts(job: JobView) -> Html:
 def runs(job: JobView) -> Noted:
     (bar, note), rows = job_summary.time_spent(job), []
     for run in reversed(job.history["runs"]):
-        times = moment(run["started_at"]), lasted(round((run["ended_at"] or job.now_s) - run["started_at"]))
+        times = moment(run["started_at"], job.zone), lasted(round((run["ended_at"] or job.now_s) - run["started_at"]))
         cells = bold(run["number"]), *times, count(run["first_step"]), count(run["last_step"])
         end = ": ".join(filter(None, (run["how"], run["why"]))) if run["ended_at"] else "has not ended"
         rows.append(row(*map(number, cells), markup.clamped(end)))
@@ -86,7 +87,7 @@ def replay(job: JobView) -> timelines.Bars:
     phases, spans = job.fetch("replay", start_s - AROUND_S, end_s), job.fetch("trace", recovery["trace"])
     absent = awaited or "The steps around this recovery are not stored."
     chart = timelines.timeline(job, phases, spans, start_s, end_s, absent)
-    note = f"{when(recovery['start_s'], job.now_s)} UTC, one second before to one after; {chart.note}"
+    note = f"{when(recovery['start_s'], job.now)}, one second before to one after; {chart.note}"
     return replace(chart, note=note.removesuffix("; "))
 
 
@@ -114,7 +115,7 @@ def checkpoints(job: JobView) -> Noted:
     costs, rows = {one["name"]: one["cost"] for one in job.fetch("details")["checkpoints"] if one["cost"]}, []
     for one in reversed(job.history["checkpoints"]):
         cost = costs.get(one["name"], {})
-        cells = [when(one["at"], job.now_s), bold(count(one["step"])), count(one["run"])]
+        cells = [when(one["at"], job.now), bold(count(one["step"])), count(one["run"])]
         cells += [size(cost.get("bytes")), lasted(cost.get("copy_s")), lasted(cost.get("write_s"))] * bool(costs)
         rows.append(row(*map(number, cells), dim(one["name"])))
     absent = unseen(job, "checkpoints", f"No checkpoint {'was written' if job.is_over else 'has been written yet'}.")
@@ -147,15 +148,24 @@ def _incident(job: JobView, one: Json) -> Html:
     facts |= {"step": "unknown" if one["step"] is None else count(one["step"]), "cause": one["cause"]}
     facts |= {name: listed(one[name]) for name in ("hosts", "workers", "coordinators")} | {"view": listed(one["views"])}
     ongoing = one["is_open"] and not job.is_over and tag("ongoing", "warn")
-    top = el("span.top", tag(*history.kind_of(one)), ongoing, el("span.end.number", when(one["at"], job.now_s)))
+    top = el("span.top", tag(*history.kind_of(one)), ongoing, el("span.end.number", when(one["at"], job.now)))
     is_end = one["kind"] in ("job-killed", "job-failed") and one["run"] == job.history["counts"]["runs"]
     recovery = _recoveries(job).get(one["id"])
+    outputs = (
+        markup.link("a", logs.route(one["run"], name), f"Last lines of {name}") for name in one["workers"][:LINKS_LIMIT]
+    )
     return el(
-        "button.incident.here" if one is _chosen(job)[0] else "button.incident",
-        el("span.row", top, bold(one["text"]), el("span", one["outcome"])),
+        "div.incident.here" if one is _chosen(job)[0] else "div.incident",
+        el(
+            "span.row",
+            top,
+            markup.link("a.title", f"incidents/{one['id']}", bold(one["text"])),
+            el("span", one["outcome"]),
+        ),
         el("span.facts", *(el("span", f"{name} ", bold(value)) for name, value in facts.items() if value)),
         _parts(recovery) if recovery else None,
         markup.remedy(one["remedy"] or ((job.status.get("end") or {}).get("command") if is_end else "")),
+        el("span.facts.outputs", *outputs),
         data_route=f"incidents/{one['id']}",
     )
 

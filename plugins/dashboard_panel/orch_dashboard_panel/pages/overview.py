@@ -1,12 +1,22 @@
-"""The Overview page: the job's health, throughput and bottlenecks."""
+"""The Overview page: the job's loss, health, throughput and bottlenecks."""
 
 import panel as pn
 
 from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, offer
 from orch_dashboard_panel.pages.charts import BarCard, LineCard
-from orch_dashboard_panel.pages.content import job_summary, key_figures, lists, membership, steps, timelines, training
+from orch_dashboard_panel.pages.content import (
+    curves,
+    job_summary,
+    key_figures,
+    lists,
+    membership,
+    steps,
+    timelines,
+    training,
+)
 from orch_dashboard_panel.pages.content.job_view import JobView, Missing, unseen
 from orch_dashboard_panel.pages.content.lines import Lines
+from orch_dashboard_panel.pages.curve_card import CurveCard
 from orch_dashboard_panel.runs.style import widget
 
 
@@ -14,16 +24,15 @@ class Overview(Page):
     """The first page, which ends with the cards that plugins have `added`."""
 
     def __init__(self, *added: Card) -> None:
-        evaluations = "what run.evaluate finds, and what is logged between epochs"
         super().__init__(
             "Overview",
             Card("", job_summary.ending, width=12),
             Card("", key_figures.figures, width=12),
-            Card("Where the time went", job_summary.time_spent, width=12),
-            LineCard("Loss", training.loss, "with incidents, joins and checkpoints", width=5, height=210),
-            LineCard("Evaluation", training.evaluated, evaluations, height=210),
+            CurveCard("Loss", curves.loss, width=8, height=260, has_controls=True),
+            CurveCard("Evaluation", curves.evaluated, width=4, height=300),
             LineCard("Throughput", training.throughput, "samples/s", width=4, height=210),
-            Card("Inside a step", steps.shares, "newest steps", width=3),
+            Card("Where the time went", job_summary.time_spent, width=8),
+            Card("Inside a step", steps.shares, "newest steps", width=4),
             BarCard("Step timeline", timelines.gantt, width=7),
             BarCard("Stragglers", timelines.heatmap, "computing time of a step, relative to the median", width=5),
             Card("Alerts", lists.active_alerts, width=3),

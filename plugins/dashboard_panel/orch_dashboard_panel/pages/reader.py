@@ -11,6 +11,7 @@ import json
 import pickle
 import time
 from collections.abc import Callable, Sequence
+from datetime import UTC, tzinfo
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,8 +21,9 @@ from orch_jobs.job import read_curves
 
 TICK_S = 0.5
 KEPT_TICKS = 20  # after a request's last use
-URGENT: Final = frozenset({"status", "events"})  # fetched in every tick, and the others in every second one
-COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details"})  # each has its own task
+URGENT: Final = frozenset({"status", "events", "has_result"})  # fetched in every tick; others in every second one
+COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details", "logs"})  # each has its own task
+HAS_RESULT: Final = ("has_result",)
 COSTLY_SHARE = 0.02  # of the time
 COSTLY_REST_S = (2.0, 30.0)  # at least, at most
 
@@ -36,12 +38,18 @@ class Reader:
         self._used: dict[Request, int] = {}  # the tick of the last use
         self._results: dict[Request, Any] = {}
         self._followers: dict[Request, asyncio.Task[None]] = {}
-        self._views: dict[tuple[float, str], JobView] = {}
+        self._views: dict[tuple[float, str, tzinfo], JobView] = {}
         self._woken = asyncio.Event()
+        self._has_result = False
 
-    def view(self, period_s: float, choice: str = "") -> JobView:
+    def view(self, period_s: float, choice: str = "", zone: tzinfo = UTC) -> JobView:
         """Return the newest view of the job. Viewers with the same arguments share it, and its computed content."""
-        return self._views.setdefault((period_s, choice), JobView(self._result, period_s, choice))
+        return self._views.setdefault((period_s, choice, zone), JobView(self._result, period_s, choice, zone))
+
+    def has_result(self) -> bool:
+        """Return whether the job has ended. From then on, all views have its final data."""
+        self._used[HAS_RESULT] = self.tick
+        return self._has_result
 
     async def run(self) -> None:
         """Fetch results and call the listeners, until cancelled."""
@@ -52,13 +60,16 @@ class Reader:
                 due = self._used.keys() - self._results.keys()
                 if time.monotonic() >= due_at:
                     due_at, self.tick = time.monotonic() + TICK_S, self.tick + 1
-                    self._forget_unused()
+                    self._forget(before_tick=self.tick - KEPT_TICKS)
                     due |= {request for request in self._used if request[0] in URGENT or self.tick % 2 == 0}
                 for request in self._used.keys() - self._followers.keys():
                     if request[0] in COSTLY:
                         self._followers[request] = tasks.create_task(self._follow(request))
                 if cheap := [*due & (self._used.keys() - self._followers.keys())]:
                     await self._update(cheap)
+                if not self._has_result and self._results.get(HAS_RESULT) is True:
+                    self._has_result = True
+                    self._forget(before_tick=self.tick + 1)  # the curves may be half a minute old
                 self._views.clear()
                 for listener in [*self.listeners]:
                     listener()
@@ -73,8 +84,9 @@ class Reader:
             raise Loading
         return self._results[request]
 
-    def _forget_unused(self) -> None:
-        for request in [request for request, tick in self._used.items() if tick < self.tick - KEPT_TICKS]:
+    def _forget(self, before_tick: int) -> None:
+        """Drop the requests that were last used before `before_tick`, and their results."""
+        for request in [request for request, tick in self._used.items() if tick < before_tick]:
             del self._used[request]
             self._results.pop(request, None)
             if follower := self._followers.pop(request, None):

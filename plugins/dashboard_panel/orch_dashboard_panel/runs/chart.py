@@ -1,77 +1,90 @@
-"""The chart of one metric, with a line for each selected job and marks for failures, resumes and bad steps."""
+"""The zoomable chart of training curves, which both the Overview and the Runs page show.
 
-import html
-from collections.abc import Sequence
+The plot is made of Bokeh's models, because `figure` creates three glyphs for each one and makes a visit slower.
+"""
+
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
 import panel as pn
-from bokeh.events import RangesUpdate, Reset
-from bokeh.models import ColumnDataSource, CustomJSTickFormatter, HoverTool
-from bokeh.plotting import figure
+from bokeh import models
+from bokeh.core.property.validation import validate
+from bokeh.events import DoubleTap, RangesUpdate, Reset
 
 from orch_dashboard_panel.runs import style
-from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Selected, drawable, outline, smoothed
-from orch_jobs.curve_table import EVALUATED
+from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Trace, drawable, outline, smoothed, window
 
-POINTS_PER_LINE, POINTS_PER_CHART = 4000, 100_000  # zooming in fetches more
+POINTS_PER_LINE, POINTS_PER_CHART = 2000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots
-HEIGHT = 270
+SMOOTHING, MOST_SMOOTHING = 0.6, 0.99
+ZOOM_HINT: Final = "drag to zoom, double-click to reset"
 MARKERS: Final = {"failure": "x", "resume": "triangle", "spike": "diamond", "non-finite": "square", "skipped": "circle"}
-X_TOOLTIPS: Final = {STEP: "$snap_x{0,0}", ELAPSED: "$snap_x{0,0.0} s", CLOCK: "$snap_x{%F %T}"}
+MARKERS |= {"checkpoint": "inverted_triangle"}
+X_TOOLTIPS: Final = {STEP: "step $snap_x{0,0}", ELAPSED: "$snap_x{0,0.0} s", CLOCK: "$snap_x{local}"}
 DURATION: Final = """const span = Math.max(...ticks.map(Math.abs))
 const [size, unit] = span > 10800 ? [3600, "h"] : span > 300 ? [60, "min"] : [1, "s"]
 return `${+(tick / size).toPrecision(4)} ${unit}`"""
+X_TICKS: Final = {STEP: 'return tick.toLocaleString("en")', ELAPSED: DURATION, CLOCK: style.LOCAL_TIME_TICKS}
 COLUMNS: Final = {
-    "logged": ("xs", "ys", "job", "color"),
-    "smoothed": ("xs", "ys", "job", "color"),
+    "logged": ("xs", "ys", "label", "color"),
+    "smoothed": ("xs", "ys", "label", "color"),
     "dots": ("x", "y", "color"),
-    "marks": ("x", "y", "job", "color", "marker", "text"),
+    "marks": ("x", "y", "label", "color", "marker", "text", "size", "alpha"),
 }
 
 
-class Chart:
-    """A card with the chart of `metric` over the x axis `axis`. :meth:`show` fills it."""
+def smoothing_slider(value: float = SMOOTHING) -> pn.widgets.FloatSlider:
+    """Return the widget whose value is the `smoothing` of :meth:`Chart.show`."""
+    look = style.widget(width=150)
+    return pn.widgets.FloatSlider(label="Smoothing", end=MOST_SMOOTHING, step=0.01, value=value, **look)
 
-    def __init__(self, metric: str, axis: str, *, is_log: bool) -> None:
-        self._metric, self._axis, self._is_log = metric, axis, is_log
-        self._selected: Sequence[Selected] = ()
-        self._smoothing = 0.0
+
+class Chart:
+    """A chart with the x axis `axis`, which :meth:`show` fills. `name` identifies its models in the browser."""
+
+    def __init__(self, name: str, axis: str, *, is_log: bool, height: int = 270) -> None:
+        self.axis, self.is_log = axis, is_log
+        self.window = 1  # the number of values that each point of a smoothed line averages
+        self._lines: list[tuple[Trace, Floats]] = []  # each with its smoothed values
         self._zoom: tuple[float, float] | None = None
         self._sources = {
-            name: ColumnDataSource({column: [] for column in columns}, name=f"{name}:{metric}", syncable=False)
-            for name, columns in COLUMNS.items()
+            layer: models.ColumnDataSource({one: [] for one in columns}, name=f"{layer}:{name}", syncable=False)
+            for layer, columns in COLUMNS.items()
         }
-        title = style.text(f"<h2>{html.escape(metric)}</h2>")
-        self.card = pn.Column(title, pn.pane.Bokeh(self._figure(), sizing_mode="stretch_width"), **style.card())
+        self._plot = self._new_plot(name, height)
+        self._add_glyphs()
+        self.pane = pn.pane.Bokeh(self._plot, margin=0, sizing_mode="stretch_width")
 
-    def show(self, selected: Sequence[Selected], smoothing: float) -> None:
-        """Draw the curves of `selected`, and keep the viewer's zoom. Evaluations are never smoothed."""
-        self._selected = [one for one in selected if self._metric in one.curves]
-        self._smoothing = 0.0 if self._metric.startswith(EVALUATED) else smoothing
-        rows: dict[str, list[tuple[Any, ...]]] = {name: [] for name in COLUMNS}
-        for one in self._selected:
-            curve = one.curves[self._metric]
-            x = one.x(self._axis, curve.step, curve.time)
-            logged = drawable(curve.value, is_log=self._is_log)
-            smooth = drawable(smoothed(curve.value, self._smoothing), is_log=self._is_log)
-            if self._smoothing:
-                rows["logged"].append((*self._drawn(x, logged), one.job.name, one.color))
-            rows["smoothed"].append((*self._drawn(x, smooth), one.job.name, one.color))
-            if len(x) <= FEW_POINTS:
-                rows["dots"] += [(*point, one.color) for point in zip(x, smooth, strict=True)]
-            marks = one.job.marks
-            places = one.x(self._axis, [mark.step for mark in marks], [mark.time for mark in marks])
-            known = np.isfinite(smooth)
-            heights = np.interp(places, x[known], smooth[known]) if known.any() else np.full(len(marks), np.nan)
-            for mark, *point in zip(marks, places, heights, strict=True):
-                rows["marks"].append((*point, one.job.name, one.color, MARKERS[mark.kind], mark.text))
-        for name, source in self._sources.items():
-            source.data = {column: [row[i] for row in rows[name]] for i, column in enumerate(COLUMNS[name])}
+    def show(self, traces: Sequence[Trace], smoothing: float) -> None:
+        """Draw `traces`, and keep the viewer's zoom. Evaluations are never smoothed."""
+        self.window = window(max((len(one.y) for one in traces if not one.is_evaluation), default=0), smoothing)
+        self._lines = [
+            (one, drawable(smoothed(one.y, 1 if one.is_evaluation else self.window), is_log=self.is_log))
+            for one in traces
+        ]
+        if not self.is_log:  # otherwise a constant of 0.0003 would get an axis from -1 to 1
+            sizes = (float(np.nanmax(abs(y[:1]), initial=0)) for _, y in self._lines)
+            self._plot.y_range.default_span = max(sizes, default=0) or 2
+        self._draw()
 
-    def _drawn(self, x: Floats, y: Floats) -> tuple[Floats, Floats]:
+    def _draw(self) -> None:
+        rows: dict[str, list[tuple[Any, ...]]] = {layer: [] for layer in COLUMNS}
+        for one, smooth in self._lines:
+            if not one.is_evaluation:
+                logged = drawable(one.y, is_log=self.is_log)
+                rows["logged"].append((*self._thinned(one.x, logged), one.label, one.color))
+            rows["smoothed"].append((*self._thinned(one.x, smooth), one.label, one.color))
+            if len(one.x) <= FEW_POINTS:
+                rows["dots"] += [(*point, one.color) for point in zip(one.x, smooth, strict=True)]
+            rows["marks"] += _mark_rows(one, smooth)
+        with validate(False):  # which would look at every value
+            for layer, source in self._sources.items():
+                source.data = {column: [row[i] for row in rows[layer]] for i, column in enumerate(COLUMNS[layer])}
+
+    def _thinned(self, x: Floats, y: Floats) -> tuple[Floats, Floats]:
         """Return the outline of a whole curve, with more detail where the viewer has zoomed in."""
-        limit = min(POINTS_PER_LINE, POINTS_PER_CHART // len(self._selected))
+        limit = min(POINTS_PER_LINE, POINTS_PER_CHART // len(self._lines))
         rows = outline(y, np.arange(len(x)), limit)
         if self._zoom is not None:
             rows = np.union1d(rows, outline(y, np.flatnonzero((self._zoom[0] <= x) & (x <= self._zoom[1])), limit))
@@ -79,35 +92,46 @@ class Chart:
 
     def _on_zoom(self, event: Any) -> None:
         self._zoom = (event.x0, event.x1) if event.event_name == RangesUpdate.event_name else None
-        self.show(self._selected, self._smoothing)
+        self._draw()
 
-    def _figure(self) -> figure:
-        plot = figure(
-            height=HEIGHT,
-            sizing_mode="stretch_width",
-            x_axis_type="datetime" if self._axis == CLOCK else "linear",
-            y_axis_type="log" if self._is_log else "linear",
-            tools="box_zoom,pan,reset",
-            active_drag="box_zoom",
-            name=f"chart:{self._metric}",
-        )
-        style.dress(plot)
-        if self._axis == ELAPSED:
-            plot.xaxis.formatter = CustomJSTickFormatter(code=DURATION)
-        sources = self._sources
-        plot.vspan(x="x", source=sources["marks"], line_color="color", line_alpha=0.55, line_dash="dashed")
-        plot.multi_line("xs", "ys", source=sources["logged"], line_color="color", line_alpha=0.22)
-        lines = plot.multi_line("xs", "ys", source=sources["smoothed"], line_color="color", line_width=1.8)
-        plot.scatter("x", "y", source=sources["dots"], color="color", size=4)
-        marks = plot.scatter("x", "y", source=sources["marks"], marker="marker", color="color", size=11, line_width=2.5)
-        tooltips = [("job", "@job"), ("at", X_TOOLTIPS[self._axis]), ("value", "$snap_y")]
-        formatters: Any = {"$snap_x": "datetime"} if self._axis == CLOCK else {}
-        plot.add_tools(
-            HoverTool(
-                renderers=[lines], tooltips=tooltips, formatters=formatters, line_policy="nearest", visible=False
-            ),
-            HoverTool(renderers=[marks], tooltips=[("job", "@job"), ("event", "@text")], visible=False),
-        )
+    def _new_plot(self, name: str, height: int) -> Any:
+        x_ticker = models.DatetimeTicker() if self.axis == CLOCK else models.BasicTicker(min_interval=1)
+        x_format = models.CustomJSTickFormatter(code=X_TICKS[self.axis])
+        y_format = models.CustomJSTickFormatter(code=style.NUMBER_TICKS)
+        y_axis: Any = (models.LogAxis if self.is_log else models.LinearAxis)(formatter=y_format, **style.AXIS)
+        plot = models.Plot(
+            x_range=models.DataRange1d(range_padding=0.02, syncable=False), y_range=models.DataRange1d(syncable=False),
+            y_scale=models.LogScale() if self.is_log else models.LinearScale(),
+            below=[models.LinearAxis(ticker=x_ticker, formatter=x_format, **style.AXIS)], left=[y_axis],
+            center=[models.Grid(dimension=1, ticker=y_axis.ticker, **style.GRID)],
+            height=height, name=f"chart:{name}", **style.PLOT,
+        )  # fmt: skip
+        plot.add_tools(zoom := models.BoxZoomTool(dimensions="auto"))
+        plot.toolbar.active_drag = zoom
+        plot.js_on_event(DoubleTap, models.CustomJS(code="cb_obj.origin.reset.emit()"))
         plot.on_event(RangesUpdate, self._on_zoom)
         plot.on_event(Reset, self._on_zoom)
         return plot
+
+    def _add_glyphs(self) -> None:
+        add, sources = self._plot.add_glyph, self._sources
+        add(sources["marks"], models.VSpan(line_color="color", line_alpha="alpha", line_dash="dashed"))
+        add(sources["logged"], models.MultiLine(line_color="color", line_alpha=0.22))
+        lines = add(sources["smoothed"], models.MultiLine(line_color="color", line_width=1.8))
+        add(sources["dots"], models.Scatter(fill_color="color", line_color=None, size=5))
+        marker = models.Scatter(marker="marker", fill_color="color", line_color="color", size="size", line_width=2.5)
+        marks = add(sources["marks"], marker)
+        tooltips = [("", "@label"), ("at", X_TOOLTIPS[self.axis]), ("value", "$snap_y")]
+        on_lines = models.HoverTool(renderers=[lines], tooltips=tooltips, line_policy="nearest")
+        if self.axis == CLOCK:
+            on_lines.formatters = {"$snap_x": models.CustomJSHover(code="return new Date(value).toLocaleString()")}
+        self._plot.add_tools(on_lines, models.HoverTool(renderers=[marks], tooltips=[("", "@label"), ("", "@text")]))
+
+
+def _mark_rows(trace: Trace, y: Floats) -> Iterator[tuple[Any, ...]]:
+    """Yield the rows that place the marks of `trace` on its line. Checkpoints are many, so their marks are small."""
+    places, known = [mark.x for mark in trace.marks], np.isfinite(y)
+    heights = np.interp(places, trace.x[known], y[known]) if known.any() else np.full(len(places), np.nan)
+    for mark, height in zip(trace.marks, heights, strict=True):
+        size, alpha = (4, 0.0) if mark.kind == "checkpoint" else (11, 0.55)
+        yield mark.x, height, trace.label, mark.color, MARKERS[mark.kind], mark.text, size, alpha

@@ -2,7 +2,7 @@
 
 import html
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Any
 
 import pandas as pd
@@ -21,8 +21,8 @@ TEXT_COLUMNS = ("job", "state", "started")
 class JobTable:
     """A card with the table of jobs. `on_select` gets the names of the selected jobs when the viewer changes them."""
 
-    def __init__(self, on_select: Callable[[list[str]], None]) -> None:
-        self._on_select = on_select
+    def __init__(self, on_select: Callable[[list[str]], None], zone: tzinfo = UTC) -> None:
+        self._on_select, self._zone = on_select, zone
         self._jobs: Sequence[Job] = ()
         self._selected: Sequence[str] = ()
         self._is_updating = False
@@ -51,7 +51,7 @@ class JobTable:
         count = len(jobs) if len(shown) == len(jobs) else f"{len(shown)} of {len(jobs)}"
         self._heading.object = f"<h2>Jobs <small>{count}; select the ones to compare</small></h2>"
         metrics = usual_metrics(jobs, METRICS_SHOWN)
-        frame, titles = _frame(shown, metrics)
+        frame, titles = _frame(shown, metrics, self._zone)
         table, self._is_updating = self._table, True
         try:
             if titles != table.titles or [*frame["job"]] != [*table.value["job"]]:
@@ -76,18 +76,18 @@ def _searched(job: Job) -> str:
     return " ".join([job.name, job.state, *arguments]).lower()
 
 
-def _frame(jobs: Sequence[Job], metrics: Sequence[str]) -> tuple[pd.DataFrame, dict[str, str]]:
+def _frame(jobs: Sequence[Job], metrics: Sequence[str], zone: tzinfo) -> tuple[pd.DataFrame, dict[str, str]]:
     """Return the table and its titles. Metrics' names are only in the titles, which Tabulator takes as HTML."""
     columns: dict[str, Any] = {
         "job": [job.name for job in jobs],
         "state": [job.state for job in jobs],
-        "started": [datetime.fromtimestamp(job.started_at, UTC).strftime("%Y-%m-%d %H:%M:%S") for job in jobs],
+        "started": [datetime.fromtimestamp(job.started_at, zone).strftime("%Y-%m-%d %H:%M:%S") for job in jobs],
         "steps": [job.steps for job in jobs],
         "duration": [round(job.duration_s) for job in jobs],
         "failures": [job.failures for job in jobs],
         "incidents": [job.counts.incidents for job in jobs],
     }
-    titles = {name: name for name in columns} | {"started": "started\nUTC"}
+    titles = {name: name for name in columns} | {"started": f"started\n{html.escape(str(zone))}"}
     for number, name in enumerate(metrics):
         for figure in ("last", "best"):
             values = pd.Series([getattr(job.metrics.get(name), figure, None) for job in jobs], dtype=float)

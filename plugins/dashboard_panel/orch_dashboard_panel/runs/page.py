@@ -5,6 +5,7 @@ import io
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, tzinfo
 from itertools import cycle
 from typing import Any
 from urllib.parse import parse_qs, urlencode
@@ -13,7 +14,7 @@ import panel as pn
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_dashboard_panel.runs import plugin_tabs, style
-from orch_dashboard_panel.runs.chart import Chart
+from orch_dashboard_panel.runs.chart import MOST_SMOOTHING, SMOOTHING, ZOOM_HINT, Chart, smoothing_slider
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.series import AXES, STEP, Selected
 from orch_dashboard_panel.runs.shared_job_cache import Snapshot
@@ -23,7 +24,6 @@ from orch_jobs.curve_table import Table, order
 
 REFRESH_MS = 5000
 CHARTS_AT_FIRST = 6
-SMOOTHING, MOST_SMOOTHING = 0.6, 0.99
 GRID = {"display": "grid", "grid-template-columns": "repeat(auto-fit, minmax(min(100%, 520px), 1fr))", "gap": "12px"}
 NO_CURVES = "No curves: nothing has been logged yet, or the job ran before orch recorded curves."
 
@@ -56,7 +56,7 @@ class RunsPage(pn.viewable.Viewer):
     In a server it keeps its state in the URL, which takes precedence over `selected`.
     """
 
-    def __init__(self, snapshot: Snapshot, selected: Sequence[str]) -> None:
+    def __init__(self, snapshot: Snapshot, selected: Sequence[str], zone: tzinfo = UTC) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._snapshot = snapshot
         self._location = pn.state.location if _is_served() else None
@@ -66,8 +66,9 @@ class RunsPage(pn.viewable.Viewer):
         self._jobs: Mapping[str, Job] = {}
         self._selected: list[Selected] = []
         self._charts: dict[tuple[str, str, bool], Chart] = {}
+        self._cards: dict[tuple[str, str, bool], pn.Column] = {}
         self._is_updating = False
-        self._table = JobTable(self._select)
+        self._table = JobTable(self._select, zone)
         self._plugins = [plugin_tabs.PluginTab(name) for name in plugin_tabs.with_tab()]
         self._legend, self._notice = style.text(), style.text(visible=False)
         self._grid = pn.Column(**style.widget(styles=GRID, sizing_mode="stretch_width"))
@@ -93,7 +94,7 @@ class RunsPage(pn.viewable.Viewer):
             self._plugins[self._tabs.active - 1].fail(error)
         else:
             logger.error("event=runs-page-failed", exc_info=error)
-            self._say(f"{type(error).__name__}: {error}", "error")
+            self._show_notice(f"{type(error).__name__}: {error}", "error")
 
     def _controls(self, query: dict[str, list[str]]) -> pn.viewable.Viewable:
         axis, smoothing = query.get("x", [STEP])[0], SMOOTHING
@@ -105,9 +106,7 @@ class RunsPage(pn.viewable.Viewer):
             options=dict(AXES), value=axis if axis in AXES.values() else STEP, **style.widget(**choices)
         )
         self._log = pn.widgets.Toggle(label="Log scale", value=query.get("log") == ["1"], **style.widget())
-        self._smoothing = pn.widgets.FloatSlider(
-            label="Smoothing", end=MOST_SMOOTHING, step=0.01, value=smoothing, **style.widget(width=150)
-        )
+        self._smoothing = smoothing_slider(smoothing)
         download = pn.widgets.FileDownload(
             callback=self._as_csv, filename="curves.csv", label="Download CSV", **style.widget()
         )
@@ -181,11 +180,13 @@ class RunsPage(pn.viewable.Viewer):
         keys = [(name, self._axis.value, self._log.value) for name in sorted(self._metrics.value, key=order)]
         charts = {key: self._charts.get(key) or Chart(key[0], key[1], is_log=key[2]) for key in keys}
         with pn.io.hold():
-            for chart in charts.values():
-                chart.show(self._selected, self._smoothing.value or 0.0)
+            for (metric, axis, _), chart in charts.items():
+                traces = [one.trace(metric, axis) for one in self._selected if metric in one.curves]
+                chart.show(traces, self._smoothing.value or 0.0)
             if keys != [*self._charts]:
-                self._charts, self._grid[:] = charts, [chart.card for chart in charts.values()]
-            self._say(NO_CURVES if self._selected and not self._metrics.options else "")
+                self._cards = {key: self._cards.get(key) or _card(key[0], chart) for key, chart in charts.items()}
+                self._charts, self._grid[:] = charts, [*self._cards.values()]
+            self._show_notice(NO_CURVES if self._selected and not self._metrics.options else "")
 
     def _show_tab(self) -> None:
         for number, content in enumerate(self._tabs):  # Panel would leave the others in the layout, transparent
@@ -193,12 +194,17 @@ class RunsPage(pn.viewable.Viewer):
         if self._tabs.active:
             self._plugins[self._tabs.active - 1].show([one.job for one in self._selected])
 
-    def _say(self, text: str, kind: str = "dim") -> None:
+    def _show_notice(self, text: str, kind: str = "dim") -> None:
         self._notice.param.update(object=f'<div class="{kind}">{html.escape(text)}</div>', visible=bool(text))
 
 
 def _is_served() -> bool:
     return pn.state.curdoc is not None and pn.state.curdoc.session_context is not None
+
+
+def _card(metric: str, chart: Chart) -> pn.Column:
+    title = style.text(f"<h2>{html.escape(metric)}<small>{ZOOM_HINT}</small></h2>")
+    return pn.Column(title, chart.pane, **style.card())
 
 
 def _stack(*parts: pn.viewable.Viewable) -> pn.Column:

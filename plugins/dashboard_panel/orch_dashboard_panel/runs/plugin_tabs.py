@@ -33,7 +33,7 @@ class PluginTab:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.content = pn.Column(**style.card(is_light=True))
+        self.content = pn.Column(**style.card())
         self._shown: list[str] | None = None
 
     def show(self, jobs: Sequence[Job]) -> None:
@@ -45,7 +45,7 @@ class PluginTab:
             self.content[:] = [style.text('<span class="dim">Select a job.</span>')]
             return
         try:
-            self.content[:] = [pn.panel(plugins.installed().make_panel(self.name, jobs))]
+            self.content[:] = [style.themed(pn.panel(plugins.installed().make_panel(self.name, jobs)))]
         except (Exception, SystemExit) as error:  # noqa: BLE001 - plugin code
             self.fail(error)
 

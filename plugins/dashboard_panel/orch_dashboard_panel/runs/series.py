@@ -1,21 +1,42 @@
-"""The numbers behind the charts of the Runs page: x axes, smoothing, and the choice of points to draw."""
+"""The numbers behind the charts of training curves: x axes, smoothing, and the choice of points to draw."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
-import pandas as pd
 from numpy.typing import ArrayLike, NDArray
 
 from orch_core.curves.reader import Curve
 from orch_jobs import Job
+from orch_jobs.curve_table import EVALUATED
 from orch_jobs.job import UNREADABLE
 
 Floats = NDArray[np.float64]
 STEP, ELAPSED, CLOCK = "step", "elapsed", "clock"
 AXES: Final = {"Step": STEP, "Training time": ELAPSED, "Time of day": CLOCK}
+
+
+class TraceMark(NamedTuple):
+    """An event, such as a failure, that a chart marks on a line at the position `x`."""
+
+    x: float
+    kind: str
+    text: str
+    color: str
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Trace:
+    """One line of a chart of training curves, with all of its recorded points."""
+
+    label: str
+    x: Floats
+    y: Floats
+    color: str
+    is_evaluation: bool = False
+    marks: Sequence[TraceMark] = ()
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -33,6 +54,14 @@ class Selected:
         curves = known.curves if known is not None else {} if job.state == UNREADABLE else job.arrays()
         selected = _in_use[id(job)] = cls(job, curves, color)
         return selected
+
+    def trace(self, metric: str, axis: str) -> Trace:
+        """Return the job's line in the chart of `metric`."""
+        curve, events = self.curves[metric], self.job.marks
+        places = self.x(axis, [one.step for one in events], [one.time for one in events])
+        marks = [TraceMark(x, one.kind, one.text, self.color) for x, one in zip(places, events, strict=True)]
+        x = self.x(axis, curve.step, curve.time)
+        return Trace(self.job.name, x, curve.value, self.color, metric.startswith(EVALUATED), marks)
 
     def x(self, axis: str, step: ArrayLike, time: ArrayLike) -> Floats:
         """Return the positions of points on `axis`: steps, seconds of training, or Unix time in milliseconds."""
@@ -57,13 +86,40 @@ def drawable(values: Floats, *, is_log: bool) -> Floats:
     return np.where(np.isfinite(values) & ((values > 0) | (not is_log)), values, np.nan)
 
 
-def smoothed(values: Floats, weight: float) -> Floats:
-    """Return the debiased exponential moving average, as in TensorBoard. Values that are not finite stay gaps."""
-    if not weight:
-        return values
-    finite = drawable(values, is_log=False)
-    means: Floats = pd.Series(finite).ewm(alpha=1 - weight, ignore_na=True).mean().to_numpy()
-    return np.where(np.isnan(finite), np.nan, means)
+def window(count: int, smoothing: float) -> int:
+    """Return the odd number of values to average in a curve of `count`: from 1 at `smoothing` 0 to a fifth at 1."""
+    return int(max(1, count / 5) ** smoothing) // 2 * 2 + 1
+
+
+def smoothed(values: Floats, size: int) -> Floats:
+    """Return the moving average over an odd number `size` of values. Values that are not finite stay gaps.
+
+    The window is centered, because an average of earlier values lags behind a falling loss. At the start, where a loss
+    falls steeply, the window shrinks. The newest points follow a straight line that is fitted to the last window.
+    """
+    result = drawable(values, is_log=False)
+    known = values[np.isfinite(values)]
+    if (half := min(size, len(known) - 1) // 2) > 0 and np.ptp(known):  # rounding would make a constant vary
+        size = 2 * half + 1
+        first = known[: size - 1].cumsum()[::2] / np.arange(1, size, 2)
+        last, offsets = known[-size:], np.arange(-half, half + 1.0)
+        fitted = last.mean() + offsets[-half:] * (offsets @ last) / (offsets @ offsets)
+        result[np.isfinite(values)] = np.r_[
+            first, _window_sums(known, size) / size, fitted.clip(last.min(), last.max())
+        ]
+    return result
+
+
+def _window_sums(values: Floats, size: int) -> Floats:
+    """Return the sum of every `size` consecutive values, in linear time.
+
+    Each window is the end of one block and the start of the next. Differences of one running sum would be simpler, but
+    a single spike of 1e20 would then round all later values away.
+    """
+    blocks = np.pad(values, (0, size - len(values) % size)).reshape(-1, size)
+    sums = blocks[:-1, ::-1].cumsum(1)[:, ::-1]
+    sums[:, 1:] += blocks[1:, :-1].cumsum(1)
+    return np.ravel(sums)[: len(values) - size + 1]
 
 
 def outline(values: Floats, rows: NDArray[np.intp], limit: int) -> NDArray[np.intp]:

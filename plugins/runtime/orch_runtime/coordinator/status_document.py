@@ -57,6 +57,7 @@ def status_json(
             progress if progress is not None and _has_position(progress) else unheard(cluster_state, progress),
             cluster_state,
         ),
+        "total_steps": None if progress is None or progress.training is None else progress.training.steps,
         "remaining_s": None if progress is None else remaining_s(cluster_state, progress, wall),
         "leader": consensus.leader,
         "term": consensus.term,

@@ -1,6 +1,7 @@
-"""The header of all pages: the job's health, leader, term and view, and its current problems with their remedies."""
+"""The header of all pages: the job's health, script, strategy and leader, and its problems with their remedies."""
 
 from collections.abc import Iterator
+from pathlib import PurePath
 
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared
 from orch_dashboard_panel.pages.content.markup import Html, bold, colored, el, join, link, remedy
@@ -31,7 +32,8 @@ def verdict(job: JobView) -> tuple[str, str]:
 @shared
 def facts(job: JobView) -> Html:
     (words, hue), status, firing = verdict(job), job.status, _firing(job)
-    shown = {"job": status.get("job")}
+    shown = {"job": status.get("job"), "script": PurePath(job.spec.get("script", "")).name}
+    shown |= {"mode": job.spec["mode"]} if job.spec.get("mode") else {"sync": job.spec.get("sync")}
     if not job.is_over:
         shown["leader"] = "none answers" if status.get("stale") else status.get("leader")
         shown |= {"term": status.get("term"), "view": (status.get("view") or {}).get("number")}
@@ -47,7 +49,11 @@ def facts(job: JobView) -> Html:
 
 
 def time_of_day(job: JobView) -> Html:
-    return el("span.fact", el("b.number", moment(job.now_s)[0 if job.is_over else 11 :], id="clock"), " UTC")
+    return el(
+        "span.fact",
+        el("b.number", moment(job.now_s, job.zone)[0 if job.is_over else 11 :], id="clock"),
+        f" {job.now.tzname()}",
+    )
 
 
 def problems(job: JobView) -> Html:

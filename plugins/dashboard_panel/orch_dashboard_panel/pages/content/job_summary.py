@@ -1,12 +1,11 @@
 """The cards about the whole job: how it has ended, and where its time went."""
 
-import time
 from typing import Final
 
 from orch_dashboard_panel.pages.content.colors import BLUE, JADE, ORANGE, RED, VIOLET, YELLOW
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared
 from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, dim, el, join, row, shares, swatch, table
-from orch_dashboard_panel.pages.content.units import count, is_known, lasted, moment, percent, plural
+from orch_dashboard_panel.pages.content.units import count, is_known, lasted, listed, moment, percent, plural, short
 
 STORY_LIMIT = 12
 TIMES: Final = {  # label, color, explanation
@@ -48,24 +47,30 @@ def ending(job: JobView) -> Html | None:
     story = job.status.get("story") or []
     rows = [row(dim("..."), dim(f"{len(story) - STORY_LIMIT} earlier ones: orch history"))] * (len(story) > STORY_LIMIT)
     for one in story[-STORY_LIMIT:]:
-        until = el("span.dim", f" (until {moment(one['until'])[5:16]})") if one.get("until") else ""
-        rows.append(row(el("td.number.dim", moment(one["at"])[5:16]), join(one["text"], until)))
+        until = el("span.dim", f" (until {moment(one['until'], job.zone)[5:16]})") if one.get("until") else ""
+        rows.append(row(el("td.number.dim", moment(one["at"], job.zone)[5:16]), join(one["text"], until)))
     happened = el("div", el("h2", "History", el("small", "without routine events")), table("at|what", rows))
-    answers = [join(el("dt", name), el("dd", answer)) for name, answer in _answers(job.status["end"]).items()]
+    answers = [join(el("dt", name), el("dd", answer)) for name, answer in _answers(job, job.status["end"]).items()]
     return el("div.card.beside", el("dl", *answers), bool(story) and happened)
 
 
-def _answers(end: Json) -> dict[str, str]:
-    saved, step, command = end.get("checkpoint") or {}, end.get("step"), end.get("command")
+def _answers(job: JobView, end: Json) -> dict[str, str]:
+    saved, step, command = end.get("checkpoint") or {}, end.get("step"), end.get("short_command") or end.get("command")
     part = (
         f" of {count(saved['planned'])} ({percent(step / saved['planned'])})" if step and saved.get("planned") else ""
     )
-    ago_s = (time.time() - end["at"]) // 60 * 60  # in whole minutes, because each change clears a text selection
     found = {
         "What happened": join(bold(end["how"]), f": {end['why']}" if end.get("why") else ""),
-        "When": f"{moment(end['at'])} UTC, {lasted(ago_s) if ago_s >= 120 else 'less than 2 min'} ago",
+        "When": f"{moment(end['at'], job.zone)} {job.now.tzname()}",
         "How far": f"step {count(step)}{part}" if is_known(step) else "before the first step",
     }
+    summary = job.status.get("summary") or {}
+    if results := (summary.get("final") or {}) | {f"eval/{k}": v for k, v in (summary.get("evaluated") or {}).items()}:
+        found["Last values"] = listed([f"{name} {short(value, 4)}" for name, value in results.items()])
+    if summary.get("weights_sha256"):
+        found["Hash of the weights"] = el("code.typed", summary["weights_sha256"])
+    if warnings := summary.get("warnings"):
+        found["Warnings"] = join(*(el("div", one) for one in warnings))
     if command:
         earlier = ", by an earlier run" if saved.get("earlier") else ""
         found["What is saved"] = f"step {count(saved['step'])}{earlier}" if saved else "nothing"

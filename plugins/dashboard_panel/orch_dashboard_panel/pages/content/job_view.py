@@ -4,6 +4,7 @@ import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, tzinfo
 from typing import Any, Final, TypeVar, cast
 
 from orch_core.curves.reader import Curve
@@ -21,25 +22,36 @@ SUMMARIZED: Final = ("orch.train.samples", "orch.pass.", "orch.worker.heartbeat.
 
 
 class Loading(Exception):
-    """The data has been requested and has not arrived yet. The card tries again when it has."""
+    """An exception for requested data that has not arrived yet. The card calls its function again later."""
 
 
 class Missing(Exception):
-    """The data does not exist. The card shows the message, which says why."""
+    """An exception that a card's function raises when it has no data. The card shows the message instead."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Line:
-    """The points of one line of a chart, or of one series of a metric. `x` is Unix time in seconds, ascending."""
+    """The points of one line of a chart, or of one series of a metric.
+
+    Attributes:
+        label: The line's name in the legend.
+        x: The Unix times in seconds, ascending.
+        y: The value at each of those times.
+        color: A CSS color. The default is the next color of the palette.
+        width: The width in pixels.
+        alpha: The opacity, from 0 to 1.
+        has_gaps: Whether a long pause between two points breaks the line.
+        labels: The labels of the metric's series, such as `orch_worker`.
+    """
 
     label: str
     x: Floats
     y: Floats
-    color: str = ""  # default: the next of the palette
+    color: str = ""
     width: float = 1.7
     alpha: float = 1.0
-    has_gaps: bool = True  # whether a long pause between two points breaks the line
-    labels: Mapping[str, str] = field(default_factory=dict)  # of a series
+    has_gaps: bool = True
+    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 class JobView:
@@ -47,17 +59,31 @@ class JobView:
 
     Nothing here blocks. Data that has not arrived yet raises an exception, which a card's function must let pass: the
     card then shows "Loading…", and calls the function again. All viewers share the results, so do not modify them.
+
+    Args:
+        results: The function that looks up the data. The dashboard creates the views, and provides this function.
+        period_s: The length of the chosen period, or infinity for the whole job.
+        choice: The rest of the page's address, such as "3" in ``#incidents/3``.
+        zone: The time zone of the viewer's browser.
     """
 
-    def __init__(self, results: Callable[[Request], Any], period_s: float, choice: str = "") -> None:
+    def __init__(
+        self, results: Callable[[Request], Any], period_s: float, choice: str = "", zone: tzinfo = UTC
+    ) -> None:
         self._results, self._period_s = results, period_s
-        self.choice = choice  # the rest of the page's address, such as "3" in #incidents/3
+        self.choice = choice
+        self.zone = zone
         self._computed: dict[object, Any] = {}
 
     @functools.cached_property
     def status(self) -> Json:
         """The job's status, as in `orch status --json`."""
         return cast("Json", self.fetch("status"))
+
+    @property
+    def spec(self) -> Json:
+        """The settings with which the job was started: the fields of `JobSpec`."""
+        return cast("Json", self.fetch("spec"))
 
     @property
     def history(self) -> Json:
@@ -76,8 +102,13 @@ class JobView:
 
     @property
     def now_s(self) -> float:
-        """The Unix time, or that of the job's end."""
+        """The current Unix time, or the time at which the job ended."""
         return float(self.status["now_s"])
+
+    @property
+    def now(self) -> datetime:
+        """The time `now_s` in the time zone of the viewer's browser."""
+        return datetime.fromtimestamp(self.now_s, self.zone)
 
     @property
     def start_s(self) -> float:
@@ -89,24 +120,27 @@ class JobView:
 
     @property
     def is_over(self) -> bool:
+        """Whether the job has ended."""
         return self.status["status"] in FINAL
 
     @property
     def is_large(self) -> bool:
+        """Whether the job has more than 64 workers, so that the pages summarize its metrics."""
         return bool(self.status.get("is_large"))
 
     @property
     def progress(self) -> Json:
+        """The field `progress` of the status, whose `state` shows whether training advances."""
         return self.status.get("progress") or {"state": None}
 
     def metric(self, name: str) -> list[Line]:
-        """Return the series of a metric. In a large job, those of workers and hosts are replaced by their summary."""
+        """Return the series of the metric `name`. In a large job, a summary replaces the series of single workers."""
         if self.is_large and name.startswith(SUMMARIZED):
             name = f"orch.summary.{name}"
         return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch("series", name, self._period_s)]
 
     def query(self, promql: str) -> list[Line]:
-        """Return the result of a query. Each line is named by the shortest label that tells all lines apart."""
+        """Return the result of the query `promql`. Each line is named by the shortest label in which all differ."""
         found = self.fetch("query", promql, self._period_s)
         keys = sorted({key for one in found for key in one[0]}, key=lambda key: (len(key.removeprefix("orch_")), key))
         kinds = {key: len({labels.get(key) for labels, _, _ in found}) for key in keys}
@@ -118,7 +152,7 @@ class JobView:
         return [Line(name(labels) or labels["__name__"] or "value", x, y, labels=labels) for labels, x, y in found]
 
     def fetch(self, *request: Any) -> Any:
-        """Return the result of a request to `page_data`. The requests are not part of the public API."""
+        """Return the result of an internal `request` for data. The requests are not part of the public API."""
         if isinstance(result := self._results(request), Exception):
             raise Missing(str(result))
         return result

@@ -4,8 +4,8 @@ import math
 
 import numpy as np
 
-from orch_dashboard_panel.pages.content import history, steps, training
-from orch_dashboard_panel.pages.content.colors import BLUE, GREEN, VIOLET
+from orch_dashboard_panel.pages.content import curves, history, steps, training
+from orch_dashboard_panel.pages.content.colors import GREEN, VIOLET
 from orch_dashboard_panel.pages.content.job_summary import running_s
 from orch_dashboard_panel.pages.content.job_view import JobView, current, shared
 from orch_dashboard_panel.pages.content.markup import Html, el, figure
@@ -13,6 +13,7 @@ from orch_dashboard_panel.pages.content.units import DASH, count, is_known, last
 from orch_dashboard_panel.series_buffers import Floats
 
 OUTDATED_S = 15.0  # for the measured throughput, after which the status has a better one
+LOSS_VALUES = 50  # at most; a young job's loss changes quickly, so fewer are averaged
 OVERDUE = 3  # times the interval of checkpoints
 SPARK_PART = 0.04  # the least range of a sparkline, as a share of its values, so that small changes look small
 
@@ -42,17 +43,19 @@ def _step(job: JobView) -> Html:
         pace = f"{short(status['steps_per_s'])} steps/s{left}"
     else:
         pace = "at the end" if job.is_over else state or "unknown"
-    return figure("step", count(step), pace, warns=_is_idle(job))
+    total = status.get("total_steps") or ((status.get("end") or {}).get("checkpoint") or {}).get("planned")
+    return figure("step", count(step) + f" of {count(total)}" * bool(total), pace, warns=_is_idle(job))
 
 
 def _loss(job: JobView) -> Html:
-    if not len(values := training.losses(job)[1].y):
-        return figure("loss (smoothed)", DASH, "none recorded")
-    amount, note = (
-        short(values[-1], 2 if abs(values[-1]) < 0.01 else 4),
-        "at the last step" if _is_idle(job) else "all workers",
-    )
-    return figure("loss (smoothed)", amount, note, spark=_spark(values, BLUE))
+    if (values := curves.training_losses(job)) is None:
+        return figure("loss", DASH, "none recorded")
+    recent = values[-min(LOSS_VALUES, 1 + len(values) // 20) :]
+    if not np.isfinite(recent[-1]):
+        return figure("loss", str(recent[-1]), "not finite", warns=True)
+    mean = float((recent := recent[np.isfinite(recent)]).mean())
+    note = f"mean of the last {len(recent)} values" if len(recent) > 1 else "the last value"
+    return figure("loss", short(mean, 2 if abs(mean) < 0.01 else 4), note)
 
 
 def _throughput(job: JobView) -> Html:

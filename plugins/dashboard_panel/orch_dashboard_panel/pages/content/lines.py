@@ -29,7 +29,6 @@ class Lines:
     legend: Sequence[tuple[str, str]] = ()
     note: str = ""
     flags: Sequence[Marker] = ()
-    marks: Sequence[Marker] = ()
     from_zero: bool = False
     is_filled: bool = False
     is_time: bool = True
@@ -60,9 +59,8 @@ def over_time(
     if not clipped:
         raise Missing(absent)
     shown = [replace(line, color=line.color or color) for line, color in zip(clipped, cycle(LINES))]
-    start_s = min(job.now_s - 1, options.pop("start", np.inf), *(line.x[0] for line in shown))
-    for kind in ("flags", "marks"):
-        options[kind] = [one for one in options.get(kind, ()) if start_s <= one.at_s <= job.now_s]
+    start_s = min(job.now_s - 1, *(line.x[0] for line in shown))
+    options["flags"] = [one for one in options.get("flags", ()) if start_s <= one.at_s <= job.now_s]
     options.setdefault("legend", [(line.label, line.color) for line in shown])
     return Lines(shown, float(start_s), job.now_s, **options)
 

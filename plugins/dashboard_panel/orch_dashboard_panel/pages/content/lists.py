@@ -39,7 +39,7 @@ def active_alerts(job: JobView) -> Noted:
 def _alert(job: JobView, alert: Json) -> Html:
     is_pending, texts = alert["state"] == "pending", alert["annotations"]
     hue = "dim" if is_pending or job.is_over else SEVERITY_HUES.get(alert["severity"], "warn")
-    since = el("span.end.number", f"since {when(alert['fired_s'] or alert['since_s'], job.now_s)}")
+    since = el("span.end.number", f"since {when(alert['fired_s'] or alert['since_s'], job.now)}")
     actors = {"silenced": alert["muted_by"], "acknowledged": alert["acknowledged_by"]}
     note = ", ".join(f"{done} by {who}" for done, who in actors.items() if who)
     matcher = f"alertname={json.dumps(alert['name'], ensure_ascii=False)}"
@@ -84,7 +84,7 @@ def event_table(job: JobView, shown: Iterable[Json], *, is_linked: bool = False)
             text = f"view {fields.get('orch.view')}: {members} members ({fields.get('orch.cause', 'cause unknown')})"
         incident = history.incident_of(job, event) if is_linked else None
         route = f"incidents/{incident['id']}" if incident else ""
-        rows.append(_event_row(when(event["at_s"], job.now_s), event["name"], event["severity"], text, route))
+        rows.append(_event_row(when(event["at_s"], job.now), event["name"], event["severity"], text, route))
     return el("div.events", table("at|event|what", rows))
 
 

@@ -61,5 +61,5 @@ def _partition(job: JobView, one: Json) -> Html:
         state, took = tag("not healed", "dim"), DASH
     else:
         state, took = tag("ongoing", "warn"), f"{max(0, job.now_s - one['since_s']):.0f} s so far"
-    since = when(one["since_s"], job.now_s)
+    since = when(one["since_s"], job.now)
     return row(state, bold(" and ".join(one["ends"])), number(since), number(took), dim(one["text"]))

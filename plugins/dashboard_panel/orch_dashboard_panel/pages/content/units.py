@@ -3,8 +3,8 @@
 import functools
 import math
 import re
-import time
 from collections.abc import Sequence
+from datetime import datetime, tzinfo
 from typing import TypeGuard
 
 DASH = "–"
@@ -41,13 +41,16 @@ def lasted(seconds: float | None) -> str:
     return f"{short(seconds / 60, 2)} min" if seconds < 7200 else f"{short(seconds / 3600, 2)} h"
 
 
-def moment(at_s: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(at_s))
+def moment(at_s: float, zone: tzinfo) -> str:
+    return datetime.fromtimestamp(at_s, zone).strftime("%Y-%m-%d %H:%M:%S")
 
 
-def when(at_s: float | None, now_s: float) -> str:
-    """Return the time of day in UTC, after the month and day unless those are the same at `now_s`."""
-    return moment(at_s)[11 if at_s // 86_400 == now_s // 86_400 else 5 :] if at_s else DASH
+def when(at_s: float | None, now: datetime) -> str:
+    """Return the time of day in the zone of `now`, after the month and day unless those are the same as now."""
+    if not at_s:
+        return DASH
+    at = datetime.fromtimestamp(at_s, now.tzinfo)
+    return at.strftime("%H:%M:%S" if at.date() == now.date() else "%m-%d %H:%M:%S")
 
 
 def plural(number: float | None, noun: str) -> str:

@@ -55,7 +55,7 @@ def cut(size: int, shards: int, batch_size: int) -> tuple[int, ...]:
 def check_batch(samples: int, batch_size: int, *, drop_last: bool = False) -> None:
     """Raise ConfigurationError if the data set's length and the batch size yield no batch."""
     if samples < 1:
-        raise ConfigurationError("the data set is empty: give batches() one with at least one sample")
+        raise ConfigurationError("the data set is empty: give run.loader() one with at least one sample")
     if type(batch_size) is not int or batch_size < 1:
         raise ConfigurationError(
             f"batch_size is {batch_size!r}: it is the size of the global batch, a whole number of at least 1"

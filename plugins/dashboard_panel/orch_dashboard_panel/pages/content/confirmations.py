@@ -1,0 +1,54 @@
+"""The questions that the Cluster page asks before it removes, replaces or adds workers. "{}" is the viewer's choice."""
+
+from orch_dashboard_panel.pages.content.job_view import JobView
+from orch_dashboard_panel.pages.content.units import plural, slot
+
+MAIN = "w0"
+MAY_PAUSE = "If the script saves or logs only on the main worker, training pauses until the new one has started."
+
+
+def for_removal(job: JobView) -> dict[str, str]:
+    """Return the questions of the button Remove, by worker. The key "" stands for all other workers."""
+    question, left, least = (
+        "Remove {} from the job?",
+        (job.status.get("wanted") or 1) - 1,
+        job.status.get("min_workers"),
+    )
+    servers = {one: f"{question} The job continues with one server less." for one in _ids(job) if one.startswith("s")}
+    if left < (least or 1):
+        return {"": f"{question} orch will refuse, because the job needs {plural(least or 1, 'worker')}.", **servers}
+    rest = f"The job continues with {plural(left, 'worker')}, and no step is lost."
+    instead = "A job always needs its main worker, w0. So orch replaces {} with a new process, and removes the worker"
+    of_main = f"{question} {instead} with the highest number instead. {rest} {MAY_PAUSE}"
+    return {"": f"{question} {rest}", **servers, **dict.fromkeys(_main_ids(job), of_main)}
+
+
+def for_replacement(job: JobView) -> dict[str, str]:
+    """Return the questions of the button Replace, by worker. The key "" stands for all other workers."""
+    question = "Replace {} by a new worker?"
+    if len(_ids(job)) < 2:
+        return {"": f"{question} orch will refuse, because no other worker has the training state."}
+    question += " The other workers compute its samples meanwhile, and no step is lost."
+    return {"": question, **dict.fromkeys(_main_ids(job), f"{question} {MAY_PAUSE}")}
+
+
+def for_scaling(job: JobView) -> dict[str, str]:
+    """Return the question of the button Scale, under the key ""."""
+    if job.status.get("mode"):
+        effect = "All workers restart, and the script continues from its last checkpoint."
+    elif job.spec.get("fixed_shards", True):
+        effect = "Training continues meanwhile, and each batch is split into the same shards as before."
+    else:
+        effect = (
+            "Training continues meanwhile. Each batch is then split into {} shards, so the final weights will not be "
+            "bit-identical to those of a job that was not scaled."
+        )
+    return {"": f"Change the number of workers to {{}}? {effect}"}
+
+
+def _ids(job: JobView) -> list[str]:
+    return [one["id"] for one in job.status.get("workers") or () if one["state"] == "member"]
+
+
+def _main_ids(job: JobView) -> list[str]:
+    return [one for one in _ids(job) if slot(one) == MAIN]

@@ -1,0 +1,81 @@
+"""The loss and the evaluations of the whole job, by step, for the Overview's first charts.
+
+They come from the job's recorded curves. A job of a release that recorded none has only telemetry, which is by time.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import cycle
+from typing import Final
+
+from orch_dashboard_panel.pages.content import history, training
+from orch_dashboard_panel.pages.content.colors import BLUE, EVALUATIONS, LIME, RED, VIOLET
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unseen
+from orch_dashboard_panel.pages.content.units import count
+from orch_dashboard_panel.runs.series import CLOCK, STEP, Floats, Trace, TraceMark
+from orch_jobs.curve_table import EVALUATED
+
+MARK_COLORS: Final = {"failure": RED, "resume": VIOLET, "checkpoint": LIME}
+
+
+@dataclass(frozen=True, slots=True)
+class Traces:
+    """The lines of a chart, and the kind of its x axis."""
+
+    axis: str
+    lines: Sequence[Trace]
+
+
+@shared
+def loss(job: JobView) -> Traces:
+    """Return the training loss with marks for failures, resumes and checkpoints, and the losses of evaluations."""
+    axis, points = _points(job)
+    shown = [Trace(name, *points[name], BLUE, marks=[*_marks(job, axis)]) for name in _loss_names(job)[:1]]
+    if not (shown := shown + _evaluations(job, of_losses=True)):
+        raise Missing(unseen(job, "loss", "No loss has been logged. A script logs it with run.log(loss=loss)."))
+    return Traces(axis, shown)
+
+
+@shared
+def evaluated(job: JobView) -> Traces | None:
+    """Return the results of evaluations other than losses, or None if there are none."""
+    shown = _evaluations(job, of_losses=False)
+    return Traces(_points(job)[0], shown) if shown else None
+
+
+def training_losses(job: JobView) -> Floats | None:
+    """Return all values of the training loss, oldest first, or None if none has been logged."""
+    return next((_points(job)[1][name][1] for name in _loss_names(job)), None)
+
+
+@shared
+def _points(job: JobView) -> tuple[str, Mapping[str, tuple[Floats, Floats]]]:
+    """Return the kind of the x axis, and the x and y of each logged name."""
+    if job.curves:
+        return STEP, {name: (curve.step.astype(float), curve.value) for name, curve in job.curves.items()}
+    return CLOCK, {name: (1000 * line.x, line.y) for name, line in training.reported(job).items()}
+
+
+def _loss_names(job: JobView) -> list[str]:
+    """Return the names of the training losses, with "loss" before names such as "train_loss"."""
+    return sorted((name for name in _points(job)[1] if _is_loss(name) and not name.startswith(EVALUATED)), key=len)
+
+
+def _evaluations(job: JobView, *, of_losses: bool) -> list[Trace]:
+    points = _points(job)[1]
+    names = [name for name in points if name.startswith(EVALUATED) and _is_loss(name) == of_losses]
+    return [Trace(name, *points[name], color, is_evaluation=True) for name, color in zip(names, cycle(EVALUATIONS))]
+
+
+def _marks(job: JobView, axis: str) -> Iterator[TraceMark]:
+    saves, incidents, runs = (job.history[kind] for kind in ("checkpoints", "incidents", "runs"))
+    found = [("checkpoint", one["step"], one["at"], f"checkpoint of step {count(one['step'])}") for one in saves]
+    found += [("failure", one["step"], one["at"], one["text"]) for one in incidents if one["kind"] in history.SEVERE]
+    found += [("resume", one["first_step"], one["started_at"], f"run {one['number']} begins") for one in runs[1:]]
+    for kind, step, at_s, text in found:
+        if step is not None and (axis == STEP or at_s >= job.start_s):
+            yield TraceMark(step if axis == STEP else 1000 * at_s, kind, text, MARK_COLORS[kind])
+
+
+def _is_loss(name: str) -> bool:
+    return "loss" in name.lower()

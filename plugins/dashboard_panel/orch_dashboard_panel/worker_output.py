@@ -1,0 +1,70 @@
+"""Bounded excerpts of the workers' log files, for the Logs page."""
+
+import contextlib
+import glob
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+LOGS_LIMIT = 16  # that are shown together
+LINES_LIMIT, LINE_LIMIT = 500, 1000  # the lines of all excerpts together, and the characters of one line
+TAIL_BYTES, SEARCHED_BYTES = 256 * 1024, 16 * 1024 * 1024  # of all excerpts together
+_NAME: Final = re.compile(r"[ws]\d+\.\d+(:\d+)?")
+_TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f]")
+
+
+@dataclass(frozen=True, slots=True)
+class Excerpt:
+    """The last lines of one worker's log that contain the search text."""
+
+    worker: str
+    lines: Sequence[str]
+    is_complete: bool  # whether the whole file was read, and no matching line is left out
+
+
+def find_logs(run_folder: Path) -> dict[str, Path]:
+    """Return the log files of one run by worker, including those of other hosts that share the file system."""
+    folders = [*run_folder.parent.glob(f"{glob.escape(run_folder.name.partition('@')[0])}@*"), run_folder]
+    return {file.stem: file for one in folders for file in one.glob("logs/*.out") if _NAME.fullmatch(file.stem)}
+
+
+def read_excerpts(run_folder: Path, worker: str, search: str) -> list[Excerpt]:
+    """Return the excerpt of `worker`, or for "" those of the workers that have printed most recently.
+
+    `search` is plain text, and its case is ignored.
+    """
+    files = [file for name, file in find_logs(run_folder).items() if worker in ("", name)]
+    files, excerpts = sorted(files, key=_last_output)[-LOGS_LIMIT:], []
+    for file in files:
+        size, count = (SEARCHED_BYTES if search else TAIL_BYTES) // len(files), LINES_LIMIT // len(files)
+        with contextlib.suppress(OSError):  # a resume has just moved the file
+            excerpts.append(_read_excerpt(file, search.lower(), size, count))
+    return excerpts
+
+
+def _last_output(file: Path) -> float:
+    with contextlib.suppress(OSError):
+        return found.st_mtime if (found := file.stat()).st_size else 0.0
+    return 0.0
+
+
+def _read_excerpt(file: Path, search: str, size: int, count: int) -> Excerpt:
+    with file.open("rb") as log:
+        start = log.seek(max(0, log.seek(0, os.SEEK_END) - size))
+        text = log.read(size).decode(errors="replace")
+    lines = text.removesuffix("\n").split("\n") if text else []
+    if start and len(lines) > 1:
+        del lines[0]  # its beginning was not read
+    final = (line.rstrip("\r").rpartition("\r")[2] for line in lines)  # the last state of a progress bar
+    found = [line for line in final if search in line.lower()]
+    shown = [_shortened(_TERMINAL_CODES.sub("", line), search) for line in found[-count:]]
+    return Excerpt(file.stem, shown, is_complete=not start and len(found) <= count)
+
+
+def _shortened(line: str, search: str) -> str:
+    """Cut a long line down to the part around the first match of `search`."""
+    start = max(0, min(line.lower().find(search) - LINE_LIMIT // 2, len(line) - LINE_LIMIT))
+    return "…" * bool(start) + line[start : start + LINE_LIMIT] + "…" * (start + LINE_LIMIT < len(line))
