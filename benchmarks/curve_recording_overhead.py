@@ -15,8 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from orch_core.curves.file_format import OPEN, STEP, VERSION, Block, encode
 from orch_runtime.curves import compaction
+from orch_runtime.curves.file_format import OPEN, STEP, VERSION, Block, encode
 from orch_runtime.curves.open_files import OpenFiles
 from orch_testing.live import LiveJob
 

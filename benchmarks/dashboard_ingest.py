@@ -17,7 +17,7 @@ from multiprocessing.synchronize import Event
 import grpc
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
-from orch_dashboard_panel.otlp import Intake
+from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.receiver import serve_grpc
 from orch_dashboard_panel.store import Store
 
@@ -52,7 +52,7 @@ def send(port: int, points: int, seconds: float, started: Event) -> None:
 async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
     """Return the points ingested per second of wall time and per second of this process's CPU time."""
     store = Store()
-    server, port = await serve_grpc(Intake(store), "127.0.0.1:0")
+    server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0")
     processes = multiprocessing.get_context("spawn")
     started = processes.Event()
     client = processes.Process(target=send, args=(port, points, seconds, started))
@@ -68,7 +68,7 @@ async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
 
 def without_network(points: int) -> float:
     bodies = [request(worker, tick, points) for tick in range(1, 1 + 200_000 // points // 8) for worker in range(8)]
-    intake = Intake(Store())
+    intake = OtlpIngester(Store())
     began = time.process_time()
     for body in bodies:
         intake.metrics(ExportMetricsServiceRequest.FromString(body))

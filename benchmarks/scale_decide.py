@@ -18,7 +18,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import VIEWS_KEPT, Cause, ClusterState
 from orch_core.contracts.ids import AgentId, JobName, WorkerId, slot_and_incarnation, worker_order
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus, Offer, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Offer, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 from orch_runtime.protocol.leader.next_cluster_state import decide, initial_cluster_state
 from orch_runtime.protocol.leader.views import install

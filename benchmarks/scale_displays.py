@@ -138,8 +138,8 @@ async def _dashboard(root: Path, workers: int) -> dict[str, Any]:
     board = job.board
     found = ingest(job, PLAYED_S) | {
         "all_alerts_ms": _cpu_ms(lambda: board.alerts.evaluate(job.now_s))[0],
-        "insights_ms": _cpu_ms(lambda: insights.compute(insight_queries.Figures(board.store, job.now_s)))[0],
-        "reach_ms": _cpu_ms(board.describe_reach)[0],
+        "insights_ms": _cpu_ms(lambda: insights.compute(insight_queries.InsightQueries(board.store, job.now_s)))[0],
+        "reach_ms": _cpu_ms(board.describe_connectivity)[0],
         "hosts_ms": _cpu_ms(board.describe_hosts)[0],
         "status_frame_bytes": len(live_feed.encode("job", board.describe_job())),
     }

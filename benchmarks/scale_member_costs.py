@@ -88,7 +88,7 @@ def handshake_s() -> float:
         ends = socket.socketpair()
         for end in ends:
             end.setblocking(False)
-        for sealed in await asyncio.gather(*(tls.seal(end, TOKEN, accepted=end is ends[1]) for end in ends)):
+        for sealed in await asyncio.gather(*(tls.encrypt(end, TOKEN, accepted=end is ends[1]) for end in ends)):
             sealed.close()
 
     tls.prepare(TOKEN)

@@ -30,10 +30,10 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Cause, ClusterState, View
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId, worker_id
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
-from orch_core.contracts.status import AgentStatus, Offer, Phase, ProcessReport, ProcessState, Status
 from orch_core.network import links
 from orch_runtime.local.priority import lower_priority
 from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.messages.status import AgentStatus, Offer, Phase, ProcessReport, ProcessState, Status
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.rpc.leader_stream import LeaderStream
 

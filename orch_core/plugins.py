@@ -379,7 +379,7 @@ def make_exporter(spec: JobSpec, process: str, role: str) -> Exporter | None:
     """
     if not spec.telemetry:
         return None
-    telemetry_sampling.note_size(spec.workers)
+    telemetry_sampling.record_job_size(spec.workers)
     resource = ProcessResource(spec.name, process, role, socket.gethostname())
     return installed().make_exporter(spec.telemetry, resource)
 

@@ -408,7 +408,7 @@ def when_listening(callback: Callable[[], None]) -> None:
         callback()
 
 
-def is_listened_to() -> bool:
+def has_exporter() -> bool:
     """Return whether an exporter has called :func:`listen` in this process."""
     return _spans.is_open
 
@@ -436,7 +436,7 @@ def take_urgency() -> bool:
     return was_urgent
 
 
-def lose_steps(count: int) -> None:
+def count_dropped_steps(count: int) -> None:
     """Count step records that were dropped because a worker produced them faster than they were read."""
     global _steps_lost
     _steps_lost += count

@@ -14,7 +14,7 @@ BRIEF_INTERVAL_S = 10.0  # the export interval for the metrics of hosts, and of 
 _workers = 0
 
 
-def note_size(workers: int) -> None:
+def record_job_size(workers: int) -> None:
     """Record the job's number of workers. The maximum so far is kept, so a worker's death never changes the sample."""
     global _workers
     _workers = max(_workers, workers)

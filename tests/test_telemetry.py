@@ -146,7 +146,7 @@ def test_without_an_exporter_everything_is_a_no_op() -> None:
     telemetry.event("view", "view 1", at_s=1.0, number=0)
     assert telemetry.past_span(telemetry.REDO, 1, 2) == 0
     assert telemetry.drain() == []
-    assert not telemetry.is_listened_to()
+    assert not telemetry.has_exporter()
     assert not journal.STEPS.is_open
 
 

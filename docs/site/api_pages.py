@@ -57,7 +57,7 @@ class Reference:
         return "\n".join(parts)
 
     def _directive(self, entry: Entry) -> str:
-        text = str(GoogleDocstring(without_section(entry.docstring, "Attributes"), NAPOLEON))
+        text = str(GoogleDocstring(without_section(entry.docstring, "Attributes"), NAPOLEON))  # type: ignore[arg-type]
         text = re.sub(r"`*\b(docs/[\w/-]+)\.md(?:#[\w-]+)?`*", r":doc:`/\1`", text)
         text = re.sub(r"(?m)^Example::$", ".. rubric:: Example\n\n::", text)
         body = [*self._options(entry), "", text, "", *self._bases(entry), *map(self._directive, entry.members)]

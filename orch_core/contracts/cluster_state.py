@@ -541,7 +541,7 @@ class ClusterState:
         return bool(self.rollbacks) and (self.formed or 0) <= self.rollbacks[-1].view
 
     @property
-    def feeders(self) -> tuple[ViewMember, ...]:
+    def state_sources(self) -> tuple[ViewMember, ...]:
         """The members from which a new worker may copy the training state.
 
         Workers that a rollback has removed are excluded, although their processes may still be running.
@@ -550,7 +550,7 @@ class ClusterState:
         return tuple(m for m in members if m.worker not in self.dead_set) if self.is_rolling_back else members
 
     @property
-    def is_on_trial(self) -> bool:
+    def is_trying_update(self) -> bool:
         """Whether the workers run updated code that has yet to complete a step."""
         return self.update is not None and self.update.stage is UpdateStage.TRYING
 

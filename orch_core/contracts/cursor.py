@@ -63,7 +63,7 @@ class Cursor:
         return [*position, self.offset, self.size]
 
     @property
-    def mark(self) -> int:
+    def checksum(self) -> int:
         """A checksum of the cursor, sent with gradients to detect workers that are at different positions."""
         return zlib.crc32(str(self.row).encode())
 
@@ -72,7 +72,7 @@ class Cursor:
         """Whether the cursor points to the first step of an epoch."""
         return not (self.batch or self.offset or self.trip)
 
-    def entrance(self, epoch: int) -> "Cursor":
+    def at_epoch_start(self, epoch: int) -> "Cursor":
         """Return a copy of this cursor that points to the start of `epoch`."""
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
@@ -172,7 +172,7 @@ def with_resharding(cuts: Reshardings, step: int, shards: int) -> Reshardings:
     return earlier if earlier and earlier[-1][1] == shards else (*earlier, (step, shards))
 
 
-def shown(cuts: Reshardings) -> str:
+def format_shards(cuts: Reshardings) -> str:
     """Format a history of shard counts as ``--shards`` accepts it, such as ``3,5@120``."""
     return ",".join(f"{shards}@{step}" if step else str(shards) for step, shards in cuts)
 

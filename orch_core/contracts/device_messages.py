@@ -5,7 +5,7 @@ from enum import StrEnum
 
 from orch_core.contracts.ids import AgentId, WorkerId
 
-VARIABLE = "ORCH_DEVICE_BRIEF"  # a worker's `DeviceBrief`, as JSON
+VARIABLE = "ORCH_DEVICE_BRIEF"  # a worker's `HostDevices`, as JSON
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class Device:
 
 
 @dataclass(frozen=True, slots=True)
-class DeviceBrief:
+class HostDevices:
     """The facts about the host's devices that an agent gives to a new worker."""
 
     report: str = ""  # the path of the file for the worker's `DeviceReport`
@@ -45,7 +45,7 @@ class DeviceReport:
     state: DeviceState = DeviceState.FINE
     why: str = ""
     devices: tuple[Device, ...] = ()  # all devices of the worker's host
-    trains_on_cpu: bool = False  # see `DeviceBrief`
+    trains_on_cpu: bool = False  # see `HostDevices`
 
 
 @dataclass(frozen=True, slots=True)

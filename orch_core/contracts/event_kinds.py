@@ -52,65 +52,99 @@ class EventKind(StrEnum):
         return repr(self.value)
 
     # Views and workers
-    VIEW = "view", Severity.INFO, "there is a new view"
-    FIRST_STEP = "first-step", Severity.INFO, "the run has made its first step", Visibility.QUIET
-    FORMED = "formed", Severity.INFO, "all members hold the state", Visibility.QUIET
+    VIEW = "view", Severity.INFO, "the set of workers that train together has changed"
+    FIRST_STEP = (
+        "first-step",
+        Severity.INFO,
+        "the job has completed its first step since it was started or resumed",
+        Visibility.QUIET,
+    )
+    FORMED = "formed", Severity.INFO, "after a change of workers, all workers have the training state", Visibility.QUIET
     LOST = (
         "lost",
         Severity.ERROR,
-        "all holders of the state have died, or `orch torchrun` has started from scratch",
+        "all workers with the training state have died, or a script under `orch torchrun` has started from scratch",
         Visibility.NOTICE,
     )
     WAITING = "waiting", Severity.INFO, "the job waits for a worker that may have the newest state", Visibility.NOTICE
-    DIED = "died", Severity.WARN, "a worker has died; with the cause `removed`, orch has ended it"
+    DIED = "died", Severity.WARN, "a worker has died; the cause is `removed` if orch ended the worker"
     REMOVED = (
         "removed",
         Severity.INFO,
-        "a view leaves out silent, unreachable, frozen or preempted members",
+        "orch has removed workers that are unresponsive, unreachable, frozen or preempted",
         Visibility.QUIET,
     )
     RECOVERED = "recovered", Severity.INFO, "the first step after a failure is done"
     RESUMED = (
         "resumed",
         Severity.INFO,
-        "training advances after a pause of over 2 s; the cause is `slow` if it waited for one worker",
+        "training continues after a pause of over 2 s; the cause is `slow` if one worker delayed the others",
         Visibility.QUIET,
     )
     COORDINATOR_DIED = "coordinator-died", Severity.WARN, "a coordinator has died"
     EXITED = "exited", Severity.INFO, "a worker has ended normally", Visibility.QUIET
 
     # The network and the coordinators
-    PARTITION = "partition", Severity.WARN, "processes are cut off"
-    REFUSED = "refused", Severity.WARN, "a coordinator has lost its log and vote; or all have, and the job starts over"
-    HEALED = "healed", Severity.INFO, "a partition is over, or a vote counts again"
-    LEADER = "leader", Severity.INFO, "a new leader has taken over"
+    PARTITION = "partition", Severity.WARN, "a network partition has separated some processes from the others"
+    REFUSED = (
+        "refused",
+        Severity.WARN,
+        "a coordinator may not vote because it lost its log; if all coordinators lost theirs, the job starts over",
+    )
+    HEALED = "healed", Severity.INFO, "a network partition has ended, or a coordinator may vote again"
+    LEADER = "leader", Severity.INFO, "the coordinators have elected a new leader"
     COORDINATOR = "coordinator", Severity.INFO, "a coordinator was added or removed"
-    MANAGER = "manager", Severity.INFO, "another host runs the launcher, or none can"
-    DASHBOARD = "dashboard", Severity.INFO, "another host runs the dashboard, or none can"
-    REVIVED = "revived", Severity.WARN, "a new host continues after all had ended"
-    QUORUM_LOST = "quorum-lost", Severity.ERROR, "an agent has had no leader for 30 s"
-    AGENT_RESTARTED = "agent-restarted", Severity.INFO, "a coordinator's agent was restarted over ssh"
+    MANAGER = (
+        "manager",
+        Severity.INFO,
+        "another host has taken over the task of requesting hosts, or no host is able to",
+    )
+    DASHBOARD = "dashboard", Severity.INFO, "another host has taken over the dashboard, or no host is able to"
+    REVIVED = "revived", Severity.WARN, "a new host continues the job after all earlier hosts were gone"
+    QUORUM_LOST = "quorum-lost", Severity.ERROR, "an agent has not reached a leading coordinator for 30 s"
+    AGENT_RESTARTED = (
+        "agent-restarted",
+        Severity.INFO,
+        "orch has used ssh to restart the agent on a lost coordinator's host",
+    )
     QUORUM_ABANDONED = (
         "quorum-abandoned",
         Severity.INFO,
-        "most coordinators are gone for good, so the agents are stopped",
+        "most coordinators are permanently lost, so orch stops the agents to restart the job",
     )
     RECALLED = "recalled", Severity.WARN, "the only coordinator has rebuilt its lost state"
 
     # Shards, differing states and resumes
-    RECUT = "recut", Severity.INFO, "`--recut-after` has changed the shards, or run out of memory", Visibility.NOTICE
-    DIFFERENCE = "difference", Severity.INFO, "the workers' states differ; the step is their last agreement"
-    ROLLBACK = "rollback", Severity.INFO, "all workers return to this step's checkpoint"
+    RECUT = (
+        "recut",
+        Severity.INFO,
+        "`--recut-after` has changed the number of shards, or a worker has run out of memory with fewer shards",
+        Visibility.NOTICE,
+    )
+    DIFFERENCE = (
+        "difference",
+        Severity.INFO,
+        "the workers' training states differ; the event has the last step at which the states were equal",
+    )
+    ROLLBACK = "rollback", Severity.INFO, "all workers restart from a checkpoint; the event has the checkpoint's step"
     ARGUMENTS_CHANGED = (
         "arguments-changed",
         Severity.INFO,
-        "the job was resumed with other arguments",
+        "the job was resumed with different script arguments",
         Visibility.NOTICE | Visibility.QUIET,
     )
-    RESTART_ARGS = "restart-args", Severity.INFO, "the script gets `--restart-args`, or no path matches them"
+    RESTART_ARGS = (
+        "restart-args",
+        Severity.INFO,
+        "the script is started with `--restart-args`, or a path pattern in those arguments has no match",
+    )
 
     # The job's code
-    CODE_CHANGED = "code-changed", Severity.INFO, "pinned files were edited"
+    CODE_CHANGED = (
+        "code-changed",
+        Severity.INFO,
+        "the project's files were edited, but the job keeps running its pinned code",
+    )
     CODE_MISSING = (
         "code-missing",
         Severity.INFO,
@@ -118,37 +152,46 @@ class EventKind(StrEnum):
         Visibility.NOTICE,
     )
     UPDATE = "update", Severity.INFO, "`orch update` has requested a checkpoint"
-    UPDATE_TRIAL = "update-trial", Severity.INFO, "all workers restart with the new code"
-    UPDATED = "updated", Severity.INFO, "the new code has completed a step", Visibility.NOTICE
-    UPDATE_FAILED = "update-failed", Severity.WARN, "the job keeps its old code", Visibility.NOTICE
+    UPDATE_TRIAL = "update-trial", Severity.INFO, "all workers restart with the new code from `orch update`"
+    UPDATED = "updated", Severity.INFO, "the new code from `orch update` has completed a step", Visibility.NOTICE
+    UPDATE_FAILED = (
+        "update-failed",
+        Severity.WARN,
+        "`orch update` has failed, so the job keeps its old code",
+        Visibility.NOTICE,
+    )
 
     # Hangs, hosts and devices
-    SLOW = "slow", Severity.WARN, "the others wait for a worker"
+    SLOW = "slow", Severity.WARN, "one worker has kept the other workers waiting unusually long"
     STUCK = "stuck", Severity.WARN, "a worker or its device hangs"
     DEVICE = "device", Severity.ERROR, "a device is out of service"
     EXCUSED = "excused", Severity.INFO, "a worker is replaced after an exception"
     HOST_SET_ASIDE = "host-set-aside", Severity.ERROR, "a bad host gets no more workers"
     HOST_IN_SERVICE = "host-in-service", Severity.INFO, "a host that was set aside is back in service"
-    REJECTED = "rejected", Severity.WARN, "a joiner's versions, device or precision differ"
+    REJECTED = (
+        "rejected",
+        Severity.WARN,
+        "a new worker was rejected because its library versions, device or precision differ from the job's",
+    )
     HOST_SILENT = "host-silent", Severity.WARN, "a host has not reported for 2 s"
-    HOST_BACK = "host-back", Severity.INFO, "a silent host reports again"
-    LEADER_PAUSED = "leader-paused", Severity.WARN, "the leader stood still for 5 s or more"
+    HOST_BACK = "host-back", Severity.INFO, "a host that had stopped responding reports again"
+    LEADER_PAUSED = "leader-paused", Severity.WARN, "the leading coordinator's process was paused for 5 s or more"
     DISK_FULL = "disk-full", Severity.WARN, "a job folder's disk is full"
     DISK_FREED = "disk-freed", Severity.INFO, "a full disk has room again"
     MIXED_HARDWARE = "mixed-hardware", Severity.INFO, "a new kind of hardware has joined", Visibility.NOTICE
-    ASSIGNED = "assigned", Severity.INFO, "a slot has got a host"
+    ASSIGNED = "assigned", Severity.INFO, "orch has chosen the host on which a worker will run"
 
     # Checkpoints and steps
     CHECKPOINT = "checkpoint", Severity.INFO, "a checkpoint is complete"
     CHECKPOINT_FAILED = "checkpoint-failed", Severity.WARN, "a checkpoint has failed or cannot start", Visibility.NOTICE
     CHECKPOINT_WARNING = "checkpoint-warning", Severity.WARN, "the weights are no longer finite", Visibility.NOTICE
-    SPIKE = "spike", Severity.WARN, "the guard reports a spike"
+    SPIKE = "spike", Severity.WARN, "the guard has detected an unusually large loss or gradient"
     NON_FINITE = "non-finite", Severity.WARN, "a loss or gradient is not finite"
-    SKIPPED = "skipped", Severity.WARN, "a step or range is skipped"
+    SKIPPED = "skipped", Severity.WARN, "the guard has skipped a step, or a range of `--skip-steps` begins"
     SLOW_EXCHANGE = (
         "slow-exchange",
         Severity.WARN,
-        "the exchange takes longer than the passes; once per run",
+        "exchanging the gradients takes longer than computing them; reported once per run",
         Visibility.NOTICE,
     )
 
@@ -157,23 +200,33 @@ class EventKind(StrEnum):
     DRAIN = (
         "drain",
         Severity.INFO,
-        "a worker leaves: on request, for w0, or because a device has failed",
+        "a worker leaves the job because of a request, to make room for the main worker, or after a device failure",
         Visibility.NOTICE,
     )
-    EVICT = "evict", Severity.INFO, "a worker or a coordinator's log was declared dead", Visibility.NOTICE
+    EVICT = (
+        "evict",
+        Severity.INFO,
+        "`orch evict` has declared a worker dead or a coordinator's log lost",
+        Visibility.NOTICE,
+    )
     STOP = "stop", Severity.INFO, "the job was asked to end"
-    SETUP_FAILED = "setup-failed", Severity.WARN, "a new worker has failed before its loop", Visibility.NOTICE
+    SETUP_FAILED = (
+        "setup-failed",
+        Severity.WARN,
+        "a new worker has failed before it reached the training loop",
+        Visibility.NOTICE,
+    )
     INCOMPLETE = (
         "incomplete",
         Severity.WARN,
-        "the main worker has not completed a finished job's script",
+        "the job has finished, but the main worker has not run the script to its end",
         Visibility.NOTICE,
     )
-    FINISHED = "finished", Severity.INFO, "all members have ended training with the same weights", Visibility.QUIET
+    FINISHED = "finished", Severity.INFO, "all workers have finished training with the same weights", Visibility.QUIET
     RESTART = (
         "restart",
         Severity.WARN,
-        "the script runs again: all workers died after the last step, or under `orch torchrun`",
+        "the script runs again, because `orch torchrun` restarted it or all workers died after the last step",
         Visibility.NOTICE,
     )
     FAILED = "failed", Severity.ERROR, "the job has failed", Visibility.QUIET

@@ -31,7 +31,7 @@ class Comparisons:
 
 
 @dataclass(frozen=True, slots=True)
-class Damage:
+class DivergenceDiagnosis:
     """The leader's diagnosis of diverged training states that caused a rollback, including the suspected workers."""
 
     step: GlobalStep  # `step` and `entry` are copied from the `StateDifference`
@@ -51,4 +51,4 @@ class Rollback:
     step: GlobalStep  # the global step of the checkpoint
     view: ViewNumber  # the last view before the rollback
     reason: str
-    damage: Damage | None = None  # None unless the states have differed
+    damage: DivergenceDiagnosis | None = None  # None unless the states have differed

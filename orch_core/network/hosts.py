@@ -50,7 +50,7 @@ async def look_up(host: str, port: int) -> Sequence[Endpoint]:
     return await asyncio.get_running_loop().run_in_executor(None, endpoints, host, port)
 
 
-def read_list(file: str | Path) -> tuple[str, ...]:
+def read_addresses(file: str | Path) -> tuple[str, ...]:
     """Read a list of coordinator addresses from a file.
 
     Args:

@@ -46,7 +46,7 @@ def configure(sock: socket.socket) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 2)
 
 
-def limit_silence(sock: socket.socket, silence_ms: int) -> None:
+def set_ack_timeout(sock: socket.socket, silence_ms: int) -> None:
     """Make the connection fail if sent data stays unacknowledged for `silence_ms`. The value 0 removes the limit."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silence_ms)
 
@@ -93,7 +93,7 @@ async def dial(
     connected(sock)
     if not token or not leaves_host(address) or (spares_host and not via and is_local_peer(sock)):
         return sock
-    return _tracked(await tls.seal(sock, token, accepted=False))  # a proxy forwards TLS unchanged
+    return _tracked(await tls.encrypt(sock, token, accepted=False))  # a proxy forwards TLS unchanged
 
 
 async def dial_directly(address: str, timeout_s: float) -> socket.socket:
@@ -107,7 +107,7 @@ async def dial_directly(address: str, timeout_s: float) -> socket.socket:
     return await _connect(last, timeout_s)
 
 
-def dial_and_wait(address: str, timeout_s: float, token: str = "", *, spares_host: bool = False) -> socket.socket:
+def dial_blocking(address: str, timeout_s: float, token: str = "", *, spares_host: bool = False) -> socket.socket:
     """Open a connection like :func:`dial`, from a thread without an event loop, and return a blocking socket."""
     sock = asyncio.run(dial(address, timeout_s, token, spares_host=spares_host))
     sock.setblocking(True)
@@ -322,7 +322,7 @@ class Server:
             caller = sock.getpeername()
             configure(sock)
             if self._token and not (self._spares_host and await tls.is_local_plaintext(sock)):
-                sock = _tracked(await tls.seal(sock, self._token, accepted=True))
+                sock = _tracked(await tls.encrypt(sock, self._token, accepted=True))
         except OSError as error:  # the client has disconnected, or does not belong to the job
             logger.info("event=connection-lost caller=%s cause=%r", caller, str(error) or type(error).__name__)
             sock.close()

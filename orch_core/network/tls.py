@@ -1,6 +1,6 @@
 """Mutual TLS 1.3 on a connected socket, with the job's certificates from :mod:`.certificate_authority`.
 
-:class:`Sealed` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
+:class:`TlsSocket` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
 ``ssl.SSLSocket`` is not enough: asyncio refuses it, and it has no scatter/gather I/O.
 
 Workers reconnect in each view, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
@@ -32,7 +32,7 @@ BYTES_PER_CALL = 64 * RECORD  # bytes after which a call returns, so that the ca
 _HANDSHAKE = b"\x16"  # a record's first byte (RFC 8446, 5.1)
 
 
-class Sealed:
+class TlsSocket:
     """A TLS connection with the interface of a plain socket. Other attributes are delegated to the SSLSocket.
 
     It raises the errors of a plain socket. OpenSSL reports every broken connection as closed, so the kernel is checked
@@ -164,7 +164,7 @@ def prepare(token: str) -> None:
         _context(token, accepted)
 
 
-async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.socket:
+async def encrypt(sock: socket.socket, token: str, *, accepted: bool) -> socket.socket:
     """Perform a TLS handshake on a non-blocking socket, verify the peer's certificate, and return the encrypted socket.
 
     `accepted` selects the server side. `sock` must not be used afterwards, and is closed on failure. Raises OSError.
@@ -182,7 +182,7 @@ async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.soc
     except BaseException:
         encrypted.close()
         raise
-    return cast(socket.socket, Sealed(encrypted))
+    return cast(socket.socket, TlsSocket(encrypted))
 
 
 async def is_local_plaintext(sock: socket.socket) -> bool:

@@ -30,10 +30,10 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.ids import slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import ProcessState
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent.agent import Agent
 from orch_runtime.agent.spawn.environment import worker_program
+from orch_runtime.messages.status import ProcessState
 from orch_runtime.rpc.wire import Update
 
 PRELUDE = """

@@ -7,7 +7,6 @@ from contextlib import closing
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.status import Note
 from orch_runtime.agent import folder_upkeep, saved_states
 from orch_runtime.agent.folder import claim_part, read_description
 from orch_runtime.agent.folder_upkeep import LOOK_S, FolderUpkeep, tidy
@@ -17,6 +16,7 @@ from orch_runtime.frontend.output.log_tail import LogTail
 from orch_runtime.local import bounded_log
 from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.messages.status import CrashNote
 from tests.support.small_disk import fill, make_room, small_disk
 
 
@@ -150,7 +150,7 @@ def test_earlier_runs_keep_their_output_and_history_but_not_orchs_larger_files(t
             write(tmp_path / name)
         for step in (7, 9, 8):
             with closing(NoteWriter(tmp_path / "notes" / f"w{step}.1")) as notes:
-                notes.write(Note(step, 0))
+                notes.write(CrashNote(step, 0))
         archive_last_run(tmp_path, ())
     kept = {str(path.relative_to(tmp_path / "previous-1")) for path in tmp_path.glob("previous-1/**/*.*")}
     assert kept == {"events.jsonl", "logs/w0.1.out", "notes/w9.1"}

@@ -47,7 +47,7 @@ class Speakers:
 @pytest.fixture
 def speakers(monkeypatch):
     speakers = Speakers()
-    monkeypatch.setattr(telemetry, "is_listened_to", lambda: True)
+    monkeypatch.setattr(telemetry, "has_exporter", lambda: True)
     monkeypatch.setattr(telemetry, "speakers", lambda: speakers)
     return speakers
 
@@ -178,7 +178,7 @@ def test_a_step_that_was_cut_off_does_not_count(journals, speakers):
 
 def test_very_many_steps_all_count_and_who_is_too_fast_loses_some(journals, speakers, monkeypatch):
     lost = []
-    monkeypatch.setattr(telemetry, "lose_steps", lost.append)
+    monkeypatch.setattr(telemetry, "count_dropped_steps", lost.append)
     ring = start(journals, W0)
     for step in range(5000):
         write(ring, step)
@@ -221,5 +221,5 @@ def test_the_memory_of_the_dead_and_of_who_never_began_is_given_back(journals):
 
 
 def test_nobody_shares_anything_without_an_exporter() -> None:
-    assert not telemetry.is_listened_to()
+    assert not telemetry.has_exporter()
     assert Journals("digits", 1.5).open(W0) is None

@@ -1,6 +1,6 @@
 from orch_core.contracts.cluster_state import Training
-from orch_core.contracts.status import Progress
 from orch_runtime.agent.leader_connection import _merge_progress
+from orch_runtime.messages.status import Progress
 
 
 def test_what_only_the_living_tell_is_kept_when_the_last_of_them_has_gone():

@@ -10,7 +10,6 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Inca
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Note, ProcessState
 from orch_runtime.agent.report.reporter import (
     EventLog,
     ExitRecord,
@@ -20,6 +19,7 @@ from orch_runtime.agent.report.reporter import (
     read_failure,
     write_summary,
 )
+from orch_runtime.messages.status import CrashNote, ProcessState
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.job_summary import summarize
 from tests.support.small_disk import fill, make_room, small_disk
@@ -51,7 +51,7 @@ def test_the_newest_incarnation_of_a_slot_is_always_told():
 
 def test_a_status_says_what_the_dead_have_left_behind():
     reporter = Reporter()
-    note, failure = Note(3, 1, (5, 6)), Failure("w0.1", "script", "it broke")
+    note, failure = CrashNote(3, 1, (5, 6)), Failure("w0.1", "script", "it broke")
     reporter.heard("w0.1", ExitRecord(note, failure, ViewNumber(3)))
     frozen = Process("w1.1", 12, 0.0, stopped=True)
     first = reporter.status((dead("w0.1"), frozen), None, None, "")

@@ -7,10 +7,10 @@ import pytest
 
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.contracts.status import STACKS_LIMIT, Note
 from orch_runtime.agent.stack_collector import ANSWER_S, StackCollector
 from orch_runtime.local import stack_dumps
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.messages.status import STACKS_LIMIT, CrashNote
 
 W = WorkerId("w1.1")
 ENTRY = Stuck(W, Step(4), Shard(1), 1000.0, 10.0)
@@ -60,10 +60,10 @@ def test_an_answer_is_passed_on_once_in_part_and_kept_in_full(asked, requests, t
 def test_without_an_answer_the_note_says_where_the_worker_is(asked, tmp_path):
     look, heard = asked
     with closing(NoteWriter(tmp_path / "notes" / W)) as notes:
-        notes.write(Note(Step(5), Shard(2), (7,)))
+        notes.write(CrashNote(Step(5), Shard(2), (7,)))
         look(0.0)
         look(ANSWER_S)
-    assert [(stacks.text, stacks.note) for stacks in heard] == [("", Note(Step(5), Shard(2), (7,)))]
+    assert [(stacks.text, stacks.note) for stacks in heard] == [("", CrashNote(Step(5), Shard(2), (7,)))]
 
 
 def test_another_place_is_another_question(asked, requests):

@@ -6,9 +6,9 @@ import pytest
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
-from orch_core.contracts.status import Progress
 from orch_runtime.agent import folder as folders
 from orch_runtime.frontend.agent_runner import closing_text
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.job_summary import summarize
 
 pytestmark = pytest.mark.usefixtures("project")

@@ -20,10 +20,10 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress, WorkerProgress
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.frontend.output import display
 from orch_runtime.frontend.output.display import Display, StatusFormatter, failure_text, summary_text
+from orch_runtime.messages.status import Progress, WorkerProgress
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.job_summary import summarize
 from orch_runtime.protocol.leader.event_recorder import recovery_event

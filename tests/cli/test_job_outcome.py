@@ -10,11 +10,11 @@ import pytest
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Slot
 from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import saved_states
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.messages.status import CrashNote
 from tests.support.run_options import parse_run
 
 TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr", "0 .1")
@@ -30,7 +30,7 @@ def mine(tmp_path, monkeypatch):
         folder.describe(JobSpec(name=name, script="train.py", **spec), 1, TYPED)
         (folder.path / "logs" / "w0.1.out").write_text("hello\n")
         with closing(NoteWriter(folder.path / "notes" / "w0.1")) as notes:
-            notes.write(Note(41, 0))
+            notes.write(CrashNote(41, 0))
             notes.write(None)
         if summary is not None:
             (folder.path / "summary.json").write_text(json.dumps(summary))

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts.cluster_state import Event
-from orch_core.host_summary import slot_ranges, summarize_hosts
 from orch_runtime.frontend.output.display import StatusFormatter
 from orch_runtime.frontend.output.large_job_messages import event_lines
 from orch_runtime.frontend.output.status_text import render
+from orch_runtime.host_summary import slot_ranges, summarize_hosts
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.rpc import client
 from tests.support import large_job

@@ -5,9 +5,9 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.frontend.output.lost_speed import PATIENCE_S, LostSpeedNotice
+from orch_runtime.messages.status import Progress
 
 SPEC = JobSpec(name="job", workers=8, shards=8, fixed_shards=False)
 

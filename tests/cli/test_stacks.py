@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from orch_core.contracts.stack_messages import HostStacks
 from orch_runtime.cli.commands import stacks
+from orch_runtime.messages.stacks import HostStacks
 from orch_runtime.rpc import stack_transfer
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Progress
 from orch_runtime.agent import folder as folders
 from orch_runtime.frontend.output import resume_command, start_warnings
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.job_summary import summarize
 from tests.support.run_options import parse_run
 

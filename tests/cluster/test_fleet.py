@@ -23,10 +23,10 @@ from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
-from orch_core.contracts.status import AgentProgress, Progress
 from orch_runtime.cluster import fleet as module
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.messages.status import AgentProgress, Progress
 from orch_testing.polling import wait_until
 
 

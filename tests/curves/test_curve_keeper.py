@@ -10,12 +10,12 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 from orch_core.curves import reader
-from orch_core.curves.file_format import OPEN, read_file, run_folder
 from orch_runtime.agent.report import curve_keeper
 from orch_runtime.agent.report.curve_keeper import CurveKeeper
 from orch_runtime.cluster.output import curve_sender as sending
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.curves import compaction, open_files, shared_buffer
+from orch_runtime.curves.file_format import OPEN, read_file, run_folder
 from orch_runtime.curves.shared_buffer import CurveBuffer, CurveWriter
 from orch_runtime.frontend.output.display import Display
 from orch_runtime.worker.step.curve_recorder import CurveRecorder

@@ -12,10 +12,10 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves import reader
-from orch_core.curves.file_format import OPEN, RESUME, STEP, VERSION, Block, encode, run_folder
 from orch_runtime.agent.report.curve_keeper import compact_all
 from orch_runtime.checkpoints import manifests
 from orch_runtime.curves import compaction
+from orch_runtime.curves.file_format import OPEN, RESUME, STEP, VERSION, Block, encode, run_folder
 from orch_runtime.curves.open_files import OpenFiles
 
 

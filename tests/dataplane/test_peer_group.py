@@ -21,7 +21,7 @@ def sealed_pair() -> tuple[socket.socket, socket.socket]:
         token, ends = "0123456789abcdef" * 2, socket.socketpair()
         for end in ends:
             end.setblocking(False)
-        dialled, accepted = await asyncio.gather(*(tls.seal(end, token, accepted=end is ends[1]) for end in ends))
+        dialled, accepted = await asyncio.gather(*(tls.encrypt(end, token, accepted=end is ends[1]) for end in ends))
         return dialled, accepted
 
     return asyncio.run(seal())

@@ -6,11 +6,11 @@ from contextlib import closing
 import pytest
 
 from orch_core.contracts.job import NEWEST, JobSpec
-from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
 from orch_runtime.frontend.output import job_history
 from orch_runtime.history import story
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.messages.status import CrashNote
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def run(tmp_path):
         ]
         (folder.path / "events.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
         with closing(NoteWriter(folder.path / "notes" / "w0.1")) as notes:
-            notes.write(Note(step, 0))
+            notes.write(CrashNote(step, 0))
         if summary is not None:
             (folder.path / "summary.json").write_text(json.dumps(summary))
         folder.close()

@@ -4,23 +4,23 @@ import signal
 from contextlib import closing
 
 from orch_core.contracts.ids import Shard, Step
-from orch_core.contracts.status import Note
 from orch_runtime.local.crash_note import SAMPLES_KEPT, NoteWriter, read_note, read_view, write_view
+from orch_runtime.messages.status import CrashNote
 from tests.support.small_disk import fill, small_disk
 
 
 def test_the_newest_note_is_read(tmp_path):
     with closing(NoteWriter(tmp_path / "notes" / "w0.1")) as writer:
         for step in range(5):
-            writer.write(Note(Step(step), Shard(2), (7, 8)))
-            assert read_note(tmp_path / "notes" / "w0.1") == Note(Step(step), Shard(2), (7, 8))
+            writer.write(CrashNote(Step(step), Shard(2), (7, 8)))
+            assert read_note(tmp_path / "notes" / "w0.1") == CrashNote(Step(step), Shard(2), (7, 8))
 
 
 def test_no_file_no_note_and_no_pass_are_no_note(tmp_path):
     assert read_note(tmp_path / "none") is None
     with closing(NoteWriter(tmp_path / "w0.1")) as writer:
         assert read_note(tmp_path / "w0.1") is None
-        writer.write(Note(Step(1), Shard(2)))
+        writer.write(CrashNote(Step(1), Shard(2)))
         writer.write(None)
         assert read_note(tmp_path / "w0.1") is None
 
@@ -28,17 +28,17 @@ def test_no_file_no_note_and_no_pass_are_no_note(tmp_path):
 def test_a_note_that_was_cut_in_half_leaves_the_one_before(tmp_path):
     path = tmp_path / "w0.1"
     with closing(NoteWriter(path)) as writer:
-        writer.write(Note(Step(1), Shard(2)))
-        writer.write(Note(Step(2), Shard(3)))
+        writer.write(CrashNote(Step(1), Shard(2)))
+        writer.write(CrashNote(Step(2), Shard(3)))
     data = bytearray(path.read_bytes())
     data[40] ^= 0xFF  # in the second slot's place of the newest one
     path.write_bytes(data)
-    assert read_note(path) == Note(Step(1), Shard(2))
+    assert read_note(path) == CrashNote(Step(1), Shard(2))
 
 
 def test_very_many_samples_are_cut(tmp_path):
     with closing(NoteWriter(tmp_path / "w0.1")) as writer:
-        writer.write(Note(Step(1), Shard(2), tuple(range(10**7, 10**7 + 5000))))
+        writer.write(CrashNote(Step(1), Shard(2), tuple(range(10**7, 10**7 + 5000))))
     note = read_note(tmp_path / "w0.1")
     assert note is not None
     assert len(note.samples) == SAMPLES_KEPT
@@ -46,7 +46,7 @@ def test_very_many_samples_are_cut(tmp_path):
 
 def write_and_die(path):
     writer = NoteWriter(path)
-    writer.write(Note(Step(9), Shard(1), (5,)))
+    writer.write(CrashNote(Step(9), Shard(1), (5,)))
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -55,7 +55,7 @@ def test_a_note_survives_the_kill_of_its_writer(tmp_path):
     process.start()
     process.join()
     assert process.exitcode == -signal.SIGKILL
-    assert read_note(tmp_path / "w0.1") == Note(Step(9), Shard(1), (5,))
+    assert read_note(tmp_path / "w0.1") == CrashNote(Step(9), Shard(1), (5,))
 
 
 def test_the_newest_view_is_read_and_anything_else_is_not_known(tmp_path):
@@ -70,12 +70,12 @@ def test_the_newest_view_is_read_and_anything_else_is_not_known(tmp_path):
 
 def test_a_full_disk_costs_the_notes_and_leaves_no_outdated_one(tmp_path):
     with small_disk(tmp_path / "disk", "64k") as disk, closing(NoteWriter(disk / "w0.1")) as writer:
-        writer.write(Note(Step(1), Shard(2)))
+        writer.write(CrashNote(Step(1), Shard(2)))
         fill(disk)
         writer.write(None)
-        writer.write(Note(Step(2), Shard(3)))
+        writer.write(CrashNote(Step(2), Shard(3)))
         assert read_note(disk / "w0.1") is None
         fill(disk)
         with closing(NoteWriter(disk / "notes" / "w0.2")) as later:
-            later.write(Note(Step(2), Shard(3)))
+            later.write(CrashNote(Step(2), Shard(3)))
         assert read_note(disk / "notes" / "w0.2") is None

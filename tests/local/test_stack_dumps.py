@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from orch_core.contracts.stack_messages import Unknown
 from orch_runtime.local import stack_dumps, stack_frames
+from orch_runtime.messages.stacks import MissingStackReason
 from orch_testing.polling import hang_limit
 
 HANG_S = hang_limit(30.0)
@@ -80,8 +80,8 @@ def test_a_frozen_or_dead_process_is_unknown_with_the_reason(tmp_path):
     with started(tmp_path) as process:
         process.send_signal(signal.SIGSTOP)
         os.waitid(os.P_PID, process.pid, os.WSTOPPED)
-        assert dump(process.pid).unknown is Unknown.FROZEN
-    assert dump(process.pid).unknown is Unknown.EXITED
+        assert dump(process.pid).unknown is MissingStackReason.FROZEN
+    assert dump(process.pid).unknown is MissingStackReason.EXITED
 
 
 def test_a_process_that_would_die_of_the_signal_does_not_get_it(tmp_path):
@@ -91,20 +91,20 @@ def test_a_process_that_would_die_of_the_signal_does_not_get_it(tmp_path):
         assert process.stdout.read(1) == b"x"
         request = stack_dumps.DumpRequest(process.pid, 10.0)
         assert [request.poll(now) for now in range(11)] == [False] * 10 + [True]
-        assert (request.unknown, process.poll()) == (Unknown.NO_ANSWER, None)
+        assert (request.unknown, process.poll()) == (MissingStackReason.NO_ANSWER, None)
     assert stack_dumps.SIGNAL not in (signal.SIGUSR1, signal.SIGUSR2)
 
 
 def test_a_forked_child_is_not_taken_for_the_worker(tmp_path):
     with started(tmp_path, "os.wait() if os.fork() else (print(os.getpid(), flush=True), input())") as process:
-        assert dump(int(process.stdout.readline())).unknown is Unknown.NOT_READY
+        assert dump(int(process.stdout.readline())).unknown is MissingStackReason.NOT_READY
         process.communicate(b"\n")
 
 
 def test_no_other_thread_is_taken_for_the_scripts_if_python_omits_that(tmp_path):
     many = "for _ in range(100): stack_dumps._thread.start_new_thread(time.sleep, (600,))"
     with started(tmp_path, before=many) as process:
-        assert dump(process.pid).unknown is Unknown.TOO_MANY_THREADS
+        assert dump(process.pid).unknown is MissingStackReason.TOO_MANY_THREADS
 
 
 def test_a_thread_that_has_not_run_yet_is_not_taken_for_its_omitted_creator():

@@ -63,7 +63,7 @@ def test_dial_connects_to_a_listening_server(host):
 
 
 def test_dialling_from_a_thread_returns_a_blocking_socket():
-    with links.listen("127.0.0.1") as listener, links.dial_and_wait(address(listener), HANG_S) as ours:
+    with links.listen("127.0.0.1") as listener, links.dial_blocking(address(listener), HANG_S) as ours:
         assert ours.gettimeout() is None
         assert ours.getpeername() == listener.getsockname()
 
@@ -73,11 +73,11 @@ def test_a_names_addresses_are_tried_in_turn(monkeypatch):
         port = listener.getsockname()[1]
         known = [(socket.AF_INET, 1, 6, "", (ip, port)) for ip in ("127.0.0.2", "127.0.0.1")]
         monkeypatch.setattr(hosts.socket, "getaddrinfo", lambda *_, **__: known)
-        with links.dial_and_wait(f"somebody:{port}", HANG_S) as ours:
+        with links.dial_blocking(f"somebody:{port}", HANG_S) as ours:
             assert ours.getpeername() == ("127.0.0.1", port)
         known.pop()
         with pytest.raises(ConnectionRefusedError):
-            links.dial_and_wait(f"somebody:{port}", HANG_S)
+            links.dial_blocking(f"somebody:{port}", HANG_S)
 
 
 def test_dialling_an_unresponsive_peer_times_out(monkeypatch):
@@ -104,7 +104,7 @@ def test_a_port_stays_reserved_while_its_server_restarts():
         for _ in range(2):
             with links.reserve(where) as life:
                 life.listen()
-                with links.dial_and_wait(where, HANG_S), life.accept()[0]:
+                with links.dial_blocking(where, HANG_S), life.accept()[0]:
                     pass  # the side that closes first keeps the port for a minute
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(ConfigurationError, match=address(taken)):
         links.reserve(address(taken))

@@ -32,7 +32,7 @@ async def sealed_pair(one: socket.socket, other: socket.socket) -> tuple[socket.
     for sock in (one, other):
         sock.setblocking(False)
     async with asyncio.timeout(HANG_S):
-        sealed = await asyncio.gather(tls.seal(one, TOKEN, accepted=False), tls.seal(other, TOKEN, accepted=True))
+        sealed = await asyncio.gather(tls.encrypt(one, TOKEN, accepted=False), tls.encrypt(other, TOKEN, accepted=True))
     return sealed[0], sealed[1]
 
 
@@ -314,5 +314,5 @@ def test_a_connection_that_is_reset_before_the_handshake_is_closed():
         sock = socket.create_connection(listener.getsockname())
     assert select.select([sock], [], [], HANG_S)[0]
     with pytest.raises(OSError, match="not connected"):
-        asyncio.run(tls.seal(sock, TOKEN, accepted=False))
+        asyncio.run(tls.encrypt(sock, TOKEN, accepted=False))
     assert sock.fileno() == -1

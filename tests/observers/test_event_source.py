@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Replica, Slot
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.observers.event_source import EventSource
 from orch_runtime.protocol.job_summary import summarize
 
@@ -80,7 +80,7 @@ def test_a_stall_during_an_election_waits_for_the_new_leader():
 @pytest.mark.parametrize(("before_s", "senders"), [(30, [SUBMITTER]), (90, [])])
 def test_an_agent_that_returns_repeats_nothing(before_s, senders):
     job = Job(manager="a")
-    job.state = job.state.told(job.now, "died", "w1.1 has died")
+    job.state = job.state.with_event(job.now, "died", "w1.1 has died")
     job.run(before_s)
     job.agents[SUBMITTER] = EventSource(SUBMITTER, "home", STALL_S, is_first=False)
     job.change(manager=SUBMITTER)

@@ -55,7 +55,7 @@ class TestAFollower:
         joiner.failed()
         assert joiner.ask(MEMBERS[:1], stateful=False) is None
         assert joiner.lost
-        assert joiner.needs_feeding(level=True)
+        assert joiner.needs_feeding(is_caught_up=True)
 
     def test_asks_nobody_else_where_strategy_state_is_lost_with_its_feeder(self):
         joiner = Joiner(ME)
@@ -66,7 +66,7 @@ class TestAFollower:
         assert joiner.lost
 
     def test_that_is_outpaced_joins_as_it_is(self):
-        assert not Joiner(ME, outpaced=True).needs_feeding(level=False)
+        assert not Joiner(ME, outpaced=True).needs_feeding(is_caught_up=False)
 
     def test_gives_way_once_a_view_is_formed_without_its_feeder_or_the_feeder_answers(self):
         joiner = Joiner(ME, had=Step(5), feeder=WorkerId("w1.1"))

@@ -8,14 +8,14 @@ from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
-from orch_runtime.messages.status import Note, Phase, ProcessState, Stacks
+from orch_runtime.messages.status import CrashNote, Phase, ProcessState, Stacks
 from orch_runtime.protocol.leader import hang_detector
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
 from orch_runtime.protocol.leader.next_cluster_state import progress
 from tests.protocol.test_next_cluster_state import A, B, C, running
 
-FRAME = Stacks(Step(4), Shard(1), Note(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
+FRAME = Stacks(Step(4), Shard(1), CrashNote(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
 
 
 def at(job, worker, applied, entered=None, computing=None, **more):
@@ -258,14 +258,14 @@ def test_the_option_says_how_long_and_that_the_worker_is_replaced():
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     assert told(job)[0].text.endswith("train.py:33 in loss: it is killed and replaced")
     assert [(event.kind, event.cause) for event in told(job)] == [("stuck", "hang")]
-    job.dies(B, note=Note(Step(4), Shard(1))).decides()
+    job.dies(B, note=CrashNote(Step(4), Shard(1))).decides()
     assert (job.view.cause, job.members) == (Cause.DEATH, (A, C))
     assert [(d.worker, d.shard, d.stuck) for d in job.cluster_state.deaths] == [(B, 1, True)]
 
 
 def test_the_stacks_are_told_even_if_the_death_is_heard_with_them():
     job = beats(held_up(step_timeout_s=2.0), A, B, C, seconds=2)
-    job.dies(B, note=Note(Step(4), Shard(1)), stacks=FRAME).decides()
+    job.dies(B, note=CrashNote(Step(4), Shard(1)), stacks=FRAME).decides()
     kinds = [e.kind for e in job.cluster_state.events]
     assert kinds.index("stuck") < kinds.index("died")
     assert told(job)[0].stacks
@@ -278,7 +278,7 @@ def stuck_again(job, worker, *others):
     at(job, worker, 3, Step(4), Shard(1))
     beats(job.decides(), worker, *others, seconds=2)
     assert [e.worker for e in job.cluster_state.stuck] == [worker]
-    return job.dies(worker, note=Note(Step(4), Shard(1))).decides()
+    return job.dies(worker, note=CrashNote(Step(4), Shard(1))).decides()
 
 
 def test_three_that_are_stuck_on_one_shard_end_the_job():

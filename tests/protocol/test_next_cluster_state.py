@@ -8,7 +8,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId, CoordinatorId, Shard, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
-from orch_runtime.messages.status import AgentStatus, Note, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, CrashNote, Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import GREET_S, SILENCE_S, STALL_S
 from orch_runtime.protocol.leader.next_cluster_state import (
     EXCHANGE_S,
@@ -716,7 +716,7 @@ def test_a_worker_that_never_ends_saving_does_not_hold_up_the_end_of_the_job(die
 
 def test_a_shard_that_kills_three_carriers_ends_the_job():
     job = running(A, B, C)
-    note = Note(Step(4), Shard(2))
+    note = CrashNote(Step(4), Shard(2))
     job.dies(A, note=note).decides()
     assert job.cluster_state.failure is None
     job.dies(B, note=note).dies(C, note=note).decides()
@@ -725,7 +725,7 @@ def test_a_shard_that_kills_three_carriers_ends_the_job():
 
 
 def test_carriers_that_die_in_turn_are_told_and_counted_although_the_agent_has_replaced_them_at_once():
-    job, note = running(A, B), Note(Step(4), Shard(2))
+    job, note = running(A, B), CrashNote(Step(4), Shard(2))
     lives = [WorkerId(f"w1.{life}") for life in range(1, 5)]
     for life, following in pairwise(lives):
         assert job.cluster_state.failure is None
@@ -741,7 +741,7 @@ def test_carriers_that_die_in_turn_are_told_and_counted_although_the_agent_has_r
 def test_deaths_on_different_shards_are_no_poison():
     job = running(A, B, C)
     for worker, shard in ((A, 0), (B, 1), (C, 2)):
-        job.dies(worker, note=Note(Step(4), Shard(shard))).decides()
+        job.dies(worker, note=CrashNote(Step(4), Shard(shard))).decides()
     assert job.cluster_state.failure is None
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts.cluster_state import Cause, IncarnationState, Slot, Training, View, ViewMember
-from orch_core.contracts.cursor import Fallback, Resharding, parse_reshardings, shown, with_resharding
+from orch_core.contracts.cursor import Fallback, Resharding, format_shards, parse_reshardings, with_resharding
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader.next_cluster_state import Observed, command, hear, initial_cluster_state
@@ -128,7 +128,7 @@ def test_a_new_cut_begins_after_a_training_step_and_not_after_an_evaluation():
     stepper = Stepper(8, applied=0, requests=Requests(full_shards=8))
     for step, learns, shards in ((1, False, 8), (2, True, 7)):
         stepper.enter(learns=learns)
-        stepper.apply_beside(step, (), stop=False, now=0.0, cut=Resharding(1, 7))
+        stepper.apply_catch_up_step(step, (), stop=False, now=0.0, cut=Resharding(1, 7))
         assert stepper.shards == shards
 
 
@@ -137,4 +137,4 @@ def test_a_new_cut_begins_after_a_training_step_and_not_after_an_evaluation():
     [("8,7@5", 9, 8, "8,7@5,8@9"), ("8,7@5", 5, 8, "8"), ("8,7@5,6@9", 9, 8, "8,7@5,8@9"), ("8", 0, 4, "4")],
 )
 def test_a_cut_that_no_step_has_used_leaves_the_history(before, step, shards, after):
-    assert shown(with_resharding(parse_reshardings(before), step, shards)) == after
+    assert format_shards(with_resharding(parse_reshardings(before), step, shards)) == after

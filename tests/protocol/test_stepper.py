@@ -14,19 +14,19 @@ from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.stepper import (
     CATCH_UP_GRACE_S,
     VIEW_FORMATION_US,
-    ApplyBeside,
+    ApplyCatchUpStep,
     End,
     EnterView,
     Fetch,
-    Give,
+    LeaveLoops,
+    LoadCatchUpState,
     Open,
-    Over,
     Pass,
+    ReceiveState,
     Reduce,
     SaveAlone,
+    SendState,
     Stepper,
-    Take,
-    TakeBeside,
     Wait,
 )
 from orch_runtime.protocol.worker.view_plan import make_plan
@@ -53,7 +53,7 @@ def enter(steps, positions=None, number=1, **options):
 def steps():
     """Return a stepper that is alone in view 1, in the inner loop of step 4."""
     made = Stepper(SHARDS)
-    made.go_on_from(Step(4), stateful=False, over="")
+    made.resume_from(Step(4), stateful=False, over="")
     enter(made)
     assert made.next(0.0) == Open(Step(4))
     made.enter()
@@ -63,7 +63,7 @@ def steps():
 def compute(steps, *shards, us=VIEW_FORMATION_US):
     for shard in shards:
         assert steps.next(0.0) == Pass(Shard(shard))
-        steps.passed(Shard(shard), us)
+        steps.pass_finished(Shard(shard), us)
 
 
 class TestAStep:
@@ -85,21 +85,21 @@ class TestAStep:
         steps.next(0.0)
         steps.apply(Step(4), (), (1,), stop=True)
         steps.begin()
-        assert steps.next(0.0) == Over()
+        assert steps.next(0.0) == LeaveLoops()
 
     def test_is_the_last_one_where_training_has_ended_before(self, steps):
         steps.begin()
         steps.end_agreed(4)
-        assert steps.next(0.0) == Over()
+        assert steps.next(0.0) == LeaveLoops()
         assert steps.over == "stop"
 
     def test_is_the_last_one_for_all_if_one_has_heard_where_training_has_ended_before(self, steps):
-        assert steps.ends(wanted=True)
-        assert not steps.ends(wanted=False)
+        assert steps.votes_to_end(wanted=True)
+        assert not steps.votes_to_end(wanted=False)
         steps.end_agreed(6)
-        assert not steps.ends(wanted=True)
+        assert not steps.votes_to_end(wanted=True)
         steps.end_agreed(5)
-        assert steps.ends(wanted=False)
+        assert steps.votes_to_end(wanted=False)
 
     def test_that_was_applied_after_another_one_than_the_last_is_an_error(self, steps):
         with pytest.raises(AssertionError, match="step 6 was applied after 3"):
@@ -123,12 +123,12 @@ class TestAlone:
 
 class TestWhileAViewForms:
     def test_the_passes_run_that_the_hello_promises_and_no_other(self, steps):
-        steps.passed(Shard(0), VIEW_FORMATION_US // 3)
-        steps.passed(Shard(0), VIEW_FORMATION_US // 3)
+        steps.pass_finished(Shard(0), VIEW_FORMATION_US // 3)
+        steps.pass_finished(Shard(0), VIEW_FORMATION_US // 3)
         assert steps.next(0.0) == Pass(Shard(1))
         said = steps.close()
         assert (said.computing, said.promised) == (1, (2, 3, 4))
-        steps.passed(Shard(1), VIEW_FORMATION_US // 3)
+        steps.pass_finished(Shard(1), VIEW_FORMATION_US // 3)
         compute(steps, 2, 3, 4, us=VIEW_FORMATION_US // 3)
         assert steps.next(0.0) == Wait()
 
@@ -141,7 +141,7 @@ class TestWhileAViewForms:
         compute(steps, 0, 1, us=VIEW_FORMATION_US // 2)
         steps.next(0.0)
         steps.close()
-        steps.passed(Shard(2), VIEW_FORMATION_US // 2)
+        steps.pass_finished(Shard(2), VIEW_FORMATION_US // 2)
         assert steps.next(0.0) == Pass(Shard(3))
         said = steps.close()
         assert (said.partials, said.computing, said.promised) == (((0, 1), (2,)), 3, (4,))
@@ -149,7 +149,7 @@ class TestWhileAViewForms:
     def test_nothing_is_applied_or_taken(self, steps):
         steps.close()
         assert not steps.apply(Step(4), (), (1,), stop=False)
-        assert not steps.take(Step(9), stateful=False, over="")
+        assert not steps.adopt_state(Step(9), stateful=False, over="")
         assert steps.applied == 3
 
     def test_nothing_is_applied_while_a_newer_plan_waits(self, steps):
@@ -161,7 +161,7 @@ class TestWhileAViewForms:
     def test_a_plan_comes_before_what_was_promised(self, steps):
         steps.next(0.0)
         said = steps.close()
-        steps.passed(Shard(0), 1)
+        steps.pass_finished(Shard(0), 1)
         steps.offer(plan({ME: said}, 2))
         assert isinstance(steps.next(0.0), EnterView)
 
@@ -169,18 +169,18 @@ class TestWhileAViewForms:
 class TestAView:
     def test_is_ready_once_lagging_members_have_been_sent_their_data(self):
         steps = Stepper(SHARDS)
-        steps.go_on_from(Step(4), stateful=False, over="")
+        steps.resume_from(Step(4), stateful=False, over="")
         steps.last_step.ended_in = 7
         enter(steps, {OTHER: Position(Step(2), summed_in=7), WorkerId("w2.1"): Position()})
         assert steps.view.ready_in is None
-        assert steps.next(0.0) == Give(Step(4), (1,), (2,))
-        steps.given()
+        assert steps.next(0.0) == SendState(Step(4), (1,), (2,))
+        steps.state_sent()
         assert steps.view.ready_in == 1
         assert steps.next(0.0) == Open(Step(4))
 
     def test_updates_a_member_that_is_one_step_behind_in_its_inner_loop(self):
         steps = Stepper(SHARDS)
-        steps.go_on_from(Step(4), stateful=False, over="")
+        steps.resume_from(Step(4), stateful=False, over="")
         enter(steps, {OTHER: Position(Step(4), keeps=True)})
         assert steps.next(0.0) == Open(Step(4))
         steps.enter()
@@ -194,7 +194,7 @@ class TestAView:
         steps.next(0.0)
         assert steps.summed()
         enter(steps, {OTHER: Position(Step(4), ended_in=1), WorkerId("w2.1"): Position(Step(3))}, 2)
-        assert steps.next(0.0) == Fetch(Step(4), 1, on_to=(2,))
+        assert steps.next(0.0) == Fetch(Step(4), 1, forward_to=(2,))
         assert steps.apply(Step(4), (), (1,), stop=False, ended_in=1)
         assert steps.view.ready_in == 2
         assert (steps.position.ended_in, steps.position.summed_in) == (1, 0)
@@ -219,8 +219,8 @@ class TestAView:
     def test_transfers_the_state_to_a_member_without_state(self):
         steps = Stepper(SHARDS)
         enter(steps, {OTHER: Position(Step(3))})
-        assert steps.next(0.0) == Take(Step(4), 1)
-        assert steps.take(Step(4), stateful=True, over="")
+        assert steps.next(0.0) == ReceiveState(Step(4), 1)
+        assert steps.adopt_state(Step(4), stateful=True, over="")
         assert (steps.applied, steps.view.ready_in, steps.position.shard_state) == (3, 1, ())
 
     def test_that_is_the_first_one_begins_with_the_scripts_own_state(self):
@@ -240,7 +240,7 @@ class TestAView:
 
     def test_lists_the_shards_whose_strategy_state_is_lost(self):
         steps = Stepper(SHARDS)
-        steps.go_on_from(Step(4), stateful=True, over="")
+        steps.resume_from(Step(4), stateful=True, over="")
         steps.offer(plan({ME: steps.position}))
         assert steps.next(0.0).lost == tuple(range(SHARDS))
         steps.strategy_advanced(stateful=False)
@@ -248,8 +248,8 @@ class TestAView:
         assert steps.next(0.0).lost == ()
 
     def test_ends_as_soon_as_the_script_thread_finds_a_broken_link(self, steps):
-        assert steps.lose()
-        assert not steps.lose()
+        assert steps.mark_view_broken()
+        assert not steps.mark_view_broken()
         assert steps.next(0.0) == Wait()
 
 
@@ -257,21 +257,21 @@ class TestAJoiner:
     @pytest.fixture
     def joiner(self):
         steps = Stepper(SHARDS)
-        assert steps.arrive_state(Step(4), "a state")
+        assert steps.queue_state(Step(4), "a state")
         assert steps.position == Position(Step(3))
-        assert steps.next(0.0) == TakeBeside(Step(4), "a state")
-        steps.go_on_from(Step(4), stateful=False, over="")
+        assert steps.next(0.0) == LoadCatchUpState(Step(4), "a state")
+        steps.resume_from(Step(4), stateful=False, over="")
         assert steps.next(0.0) == Wait()
         return steps
 
     def follow(self, steps, step, now=0.0, *, first=False):
-        assert steps.arrive_results(Step(step), "results")
+        assert steps.queue_results(Step(step), "results")
         assert steps.next(now) == Open(Step(step), "results")
         steps.enter()
         if first:
             assert steps.next(now) == Pass(Shard(0), rehearsal=True)
-        assert steps.next(now) == ApplyBeside(Step(step), "results")
-        steps.apply_beside(Step(step), (1, 1), stop=False, now=now)
+        assert steps.next(now) == ApplyCatchUpStep(Step(step), "results")
+        steps.apply_catch_up_step(Step(step), (1, 1), stop=False, now=now)
         steps.begin()
 
     def test_applies_what_arrives_and_rehearses_one_pass(self, joiner):
@@ -281,38 +281,38 @@ class TestAJoiner:
 
     def test_reports_received_steps_and_applies_them_before_adopting_a_plan(self, joiner):
         for step in (4, 5):
-            joiner.arrive_results(Step(step), "results")
+            joiner.queue_results(Step(step), "results")
         said = joiner.close()
         assert said == Position(Step(5))
-        assert not joiner.arrive_results(Step(6), "results")
+        assert not joiner.queue_results(Step(6), "results")
         joiner.offer(plan({ME: said, OTHER: Position(Step(5))}))
         assert joiner.next(0.0) == Open(Step(4), "results")
 
     def test_has_caught_up_after_applying_a_step_with_nothing_in_transit(self, joiner):
-        assert not joiner.level
+        assert not joiner.is_caught_up
         joiner.expect(Step(5))
         self.follow(joiner, 4, first=True)
         joiner.next(0.0)
-        assert not joiner.level, "members would wait for the rest of step 5"
+        assert not joiner.is_caught_up, "members would wait for the rest of step 5"
         self.follow(joiner, 5)
         joiner.next(0.0)
-        assert joiner.level
+        assert joiner.is_caught_up
 
     def test_that_reads_other_data_is_held_back_until_an_epoch_starts(self, joiner):
         joiner.read_other_data()
         self.follow(joiner, 4, first=True)
         joiner.next(0.0)
-        assert not joiner.level
+        assert not joiner.is_caught_up
         joiner.begin(starts_epoch=True)
         joiner.next(0.0)
-        assert joiner.level
+        assert joiner.is_caught_up
 
     @pytest.mark.parametrize("behind", [1, 2])
     def test_may_have_one_step_on_its_way_after_a_while_and_no_more(self, joiner, behind):
         joiner.expect(Step(4 + behind))
         self.follow(joiner, 4, first=True)
         joiner.next(CATCH_UP_GRACE_S)
-        assert joiner.level is (behind == 1)
+        assert joiner.is_caught_up is (behind == 1)
 
     def test_waits_for_the_end_of_the_job_after_its_last_step(self, joiner):
         joiner.leave_loops("steps")

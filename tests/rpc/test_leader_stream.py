@@ -16,8 +16,8 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.network.calls import serve
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.rpc import leader_stream as stream_module
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.leader_stream import LeaderStream

@@ -7,7 +7,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import AgentId, JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus, Phase, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Phase, WorkerStatus
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 

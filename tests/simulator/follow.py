@@ -165,7 +165,7 @@ class Following:
             self.worker.later(AGAIN_S, self._ask)
             return
         steps = self.worker.script.steps
-        members = [member.worker for member in cluster_state.feeders]
+        members = [member.worker for member in cluster_state.state_sources]
         feeder = self.follower.ask(members, stateful=steps.share.stateful or steps.applied is None)
         if feeder is None:
             if self.follower.lost:
@@ -215,7 +215,7 @@ class Following:
                 if self.follower.had is not None and had <= self.follower.had:
                     return  # it came from the previous feeder already
                 learns = not self.worker.simulation.course.trip(step)
-                arrive = steps.arrive_state if is_state else partial(steps.arrive_results, learns=learns)
+                arrive = steps.queue_state if is_state else partial(steps.queue_results, learns=learns)
                 if arrive(step, payload, payload.ended_in, payload.cut):
                     self.follower.had = had
                     self.worker.point("fed beside")

@@ -97,7 +97,7 @@ old-generation-joins: a worker that was started before a rollback never joins af
 old-generation-saves: the leader lists no checkpoint of a worker that a rollback has removed
     leader.checkpoint_schedule.take_in: if heard.status.generation == generation =>
 old-generation-feeds: a new worker does not catch up from a member that a rollback has removed
-    tests.simulator.follow.Following._ask: cluster_state.feeders => cluster_state.view.members
+    tests.simulator.follow.Following._ask: cluster_state.state_sources => cluster_state.view.members
 reads-abandoned-checkpoints: no worker reads a checkpoint that a rollback has abandoned
     tests.simulator.saves.Saves.read: if not is_abandoned(name, self.news.rollbacks) =>
 
@@ -112,13 +112,13 @@ held-without-a-part: if a member is lost while an update saves, a new request re
 trial-trains-on: the new code applies only one step before its update is done
     worker.update_holds.hold_of: steps > hold.step => steps > hold.step + 5
 trial-saves: code that is on trial writes no checkpoint
-    tests.simulator.script.Script._barrier: or saves.news.is_on_trial =>
+    tests.simulator.script.Script._barrier: or saves.news.is_trying_update =>
 trial-without-a-late-worker: a trial waits for all workers, because the code of any one may fail
     leader.code_updates.awaits_workers: min(update.workers, hosted) => 0
 trial-without-the-main-worker: a trial waits for the main worker, even if that was missing at the checkpoint
     leader.code_updates.awaits_workers: lacks_main or =>
 trial-ends-without-a-leader: code that is on trial does not end the job by a vote
-    worker.leaderless.Leaderless.look: if is_on_trial and => if False and
+    worker.leaderless.Leaderless.look: if is_trying_update and => if False and
 done-without-a-step: an update is done only when all members have completed a step
     leader.code_updates._try: _are_all(_held(cluster_state, observed), cluster_state) => cluster_state.living_members
 failed-code-stays: a failed update returns to the old code
@@ -154,9 +154,9 @@ hello-amended: a hello names the member's whole position
 applied-while-frozen: nothing is applied once the position is in a hello
     worker.stepper.Stepper.apply: if not self._is_open(): => if False:
 state-taken-while-frozen: no state is accepted once the position is in a hello
-    worker.stepper.Stepper.take: if not self._is_open(): => if False:
+    worker.stepper.Stepper.adopt_state: if not self._is_open(): => if False:
 fed-after-the-hello: a joiner accepts no more data once its position is in a hello
-    worker.stepper.Stepper.arrive_results: if not self.takes_more: => if False:
+    worker.stepper.Stepper.queue_results: if not self.accepts_catch_up_data: => if False:
 follower-for-ever: a former joiner sends its hello like any other member
     worker.member.Member.handle: if self.view is not None and self._fed is None: => if False:
 outer-body-not-applied: a step whose gradient went to the post-backward code counts as applied
@@ -211,9 +211,9 @@ slow-is-unreachable: a peer whose kernel answers is not reported as unreachable 
 any-holder-donates: the donor is a member at the highest applied step
     worker.view_plan.make_plan: == applied] => is not None]
 wrong-step-fed: the donor feeds the results of the last applied step
-    worker.stepper.Stepper._next_in_view: return Give(plan.step, => return Give(Step(plan.step - 1),
+    worker.stepper.Stepper._next_in_view: return SendState(plan.step, => return SendState(Step(plan.step - 1),
 state-without-stop: a transferred state records whether it is the final one
-    worker.stepper.Stepper.go_on_from: stateful, over => stateful, ""
+    worker.stepper.Stepper.resume_from: stateful, over => stateful, ""
 behind-not-fed: members that are a step behind receive that step's barrier result
     worker.view_plan.Plan.indices_of: for worker in workers => for worker in workers if worker not in self.behind
 sums-that-nobody-keeps: a joiner gets the sums of a step from a member that has them
@@ -249,7 +249,7 @@ sums-kept-after-a-loss: if strategy state was lost in the open step, all survivo
 another-feeder: if strategy state can be lost with its feeder, a joiner asks no other member
     worker.catch_up.Joiner.ask: stateful and self.had is not None => False
 end-kept-local: a member that does not know where training ended before still ends there with the others
-    worker.stepper.Stepper.ends: self.next_step + 1 >= self.requests.end_at => False
+    worker.stepper.Stepper.votes_to_end: self.next_step + 1 >= self.requests.end_at => False
 stop-kept-local: the members end at the step that the barrier decides
     worker.stepper.Stepper._leave_inner: if stop: => if stop and self.requests.stop:
 cut-by-own-order: the shard count changes only once all members have received the request
@@ -421,7 +421,7 @@ goes-back-too-soon: a host that may have a newer checkpoint gets the time to boo
 begins-anew-without-a-look: if the last holder of the state dies, the others exit so that new workers read a checkpoint
     worker.member.Member._open_if_complete: view.rereads => False
 checkpoint-after-the-hello: a checkpoint is discarded if the worker's hello has already reported that it has no state
-    worker.stepper.Stepper.restored: not self.takes_more or self.follows => False
+    worker.stepper.Stepper.restored: not self.accepts_catch_up_data or self.has_catch_up_state => False
 old-checkpoint-kept: a waiting worker that has restored a checkpoint exits when there is a newer one
     worker.stepper.Stepper.is_outdated: self._tried_checkpoint not in checkpoints[-1:] => False
 looks-for-ever: if no worker could read a checkpoint, training starts from scratch whatever happens to the first view

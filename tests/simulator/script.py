@@ -154,7 +154,7 @@ class Script:
 
     def tell(self) -> None:
         """The keeper looks as soon as one of these changes."""
-        told = (self.steps.view.ready_in, self.steps.level, self.steps.settled)
+        told = (self.steps.view.ready_in, self.steps.is_caught_up, self.steps.settled)
         if told != self._told:
             self._told = told
             self.worker.hop(self.worker.look)
@@ -165,7 +165,7 @@ class Script:
         self.steps.begin(entrance=self.steps.next_step % self.swarm.join_every == 0)
         while not self._is_through:
             match (yield from self._next()):
-                case stepper.Over():
+                case stepper.LeaveLoops():
                     return False
                 case stepper.Open(step, results):
                     if results is None and not (yield from self._carry_out(self._move_owned(step))):
@@ -196,7 +196,7 @@ class Script:
         self.stops = applied
         self.worker.hop(self.worker.report)
         self.steps.begin(entrance=False, stops=True)
-        while not isinstance(task := (yield from self._next()), stepper.Over | stepper.Open):
+        while not isinstance(task := (yield from self._next()), stepper.LeaveLoops | stepper.Open):
             yield from self.attempt(task)
         self.stops = None
 
@@ -276,7 +276,7 @@ class Script:
         try:
             yield from act
         except ViewBroken:
-            self.steps.lose()
+            self.steps.mark_view_broken()
             return False
         return True
 
@@ -284,12 +284,12 @@ class Script:
         match task:
             case stepper.EnterView():
                 self._enter(task)
-            case stepper.Give():
+            case stepper.SendState():
                 yield from self._give(task)
-            case stepper.Take(step, donor):
+            case stepper.ReceiveState(step, donor):
                 yield from self._take(step, donor)
-            case stepper.TakeBeside(step, new):
-                self.steps.go_on_from(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+            case stepper.LoadCatchUpState(step, new):
+                self.steps.resume_from(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
                 self._read(new)
                 self.checks.took(self.worker, "follows from", step, new.state)
             case stepper.Restore(names):
@@ -297,11 +297,11 @@ class Script:
                 self._restore(names)
             case stepper.SaveAlone(step):
                 yield from self._save_alone(step)
-            case stepper.LookBack(step):
+            case stepper.CheckForNewerCheckpoint(step):
                 yield self.swarm.time(0.01)
                 if self.worker.saves.has_newer(step, self.steps.last_step.ended_in):
                     self.worker.give_way("there is a newer checkpoint than its state")
-                self.steps.looked_back()
+                self.steps.found_no_newer_checkpoint()
             case stepper.FallBack(step):
                 if not self.swarm.out_of_memory:
                     raise Violation(f"{self.worker.name} falls back, although no pass has run out of memory")
@@ -317,10 +317,10 @@ class Script:
                 yield from self._reduce(task)
             case stepper.Fetch():
                 yield from self._fetch(task)
-            case stepper.ApplyBeside(step, results):
+            case stepper.ApplyCatchUpStep(step, results):
                 shards, now = self.steps.shards, self.worker.world.now
                 stop, cut, ended_in = results.stop, results.cut, results.ended_in
-                self.steps.apply_beside(step, results.costs, stop=stop, now=now, cut=cut, ended_in=ended_in)
+                self.steps.apply_catch_up_step(step, results.costs, stop=stop, now=now, cut=cut, ended_in=ended_in)
                 self.checks.right(self.worker, results, shards)
                 self._applied(results, (), shards)
                 self.worker.point("applied beside")
@@ -329,7 +329,7 @@ class Script:
 
     def _save_alone(self, step: Step) -> Incarnation:
         saves, plan = self.worker.saves, self.steps.plan
-        if not saves.number or plan is None or saves.news.is_on_trial:
+        if not saves.number or plan is None or saves.news.is_trying_update:
             return
         yield self.swarm.time(self.swarm.write_s)
         snapshot = self._snapshot(to_write=self.ownership.to_write())
@@ -367,7 +367,7 @@ class Script:
             for shard in self._contributions.keys() & set(task.lost):
                 self._contributions[shard] = self._contributions[shard]._replace(anew=True)
 
-    def _give(self, task: stepper.Give) -> Incarnation:
+    def _give(self, task: stepper.SendState) -> Incarnation:
         before = Step(task.step - 1)
         if (task.behind or task.lagging) and (self.kept is None or self.kept.step != before):
             raise Violation(f"{self.worker.name} has {self.kept}, and is to feed the results of step {before}")
@@ -383,7 +383,7 @@ class Script:
             self.worker.point("state sent")
         yield from self._on_other_ranks("results", before, (*task.behind, *task.lagging), ())
         yield from self._on_other_ranks("state", task.step, task.without, ())
-        self.steps.given()
+        self.steps.state_sent()
 
     def _fetch(self, task: stepper.Fetch) -> Incarnation:
         results = yield from self._receive(task.donor, "results", task.step)
@@ -393,7 +393,7 @@ class Script:
             self._send(member, "results", task.step, results)
             self.worker.point("fed")
         yield from self._on_other_ranks("results", task.step, (), (task.donor,))
-        yield from self._on_other_ranks("results", task.step, (*task.informs, *task.on_to), ())
+        yield from self._on_other_ranks("results", task.step, (*task.informs, *task.forward_to), ())
         if not task.whole:
             if self._trip:
                 self._sum = self.bits.sum(results.logged)
@@ -402,7 +402,7 @@ class Script:
             if not self._trip:
                 self.worker.local_ranks.check_all_have("round", task.step)
             results = replace(results, digest=self._sum.digest, anew=self._sum.anew, values=self._new_values)
-        for member in task.on_to:
+        for member in task.forward_to:
             self._send(member, "results", task.step, results)
             self.worker.point("fed")
         yield from self._apply(results, self._contributions)
@@ -412,7 +412,7 @@ class Script:
         yield from self._on_other_ranks("state", step, (), (donor,))
         self.worker.point("state received")
         yield self.worker.core_s()
-        if self.steps.take(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in):
+        if self.steps.adopt_state(step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in):
             if new.trip:
                 self.worker.give_way("its state is of an exchange, from where its script cannot go on")
             self.worker.local_ranks.check_all_have("state", step)
@@ -474,7 +474,7 @@ class Script:
         anew = self.swarm.stateful and step > 0 and shard not in self.shard_state
         self._contributions[shard] = Contribution(step, shard, self.state, anew)
         self.checks.held(self.worker, step, shard)
-        self.steps.passed(shard, None if self._trip else int(1e6 * took))
+        self.steps.pass_finished(shard, None if self._trip else int(1e6 * took))
         self.worker.point("pass")
 
     def _reduce(self, task: stepper.Reduce) -> Incarnation:
@@ -518,8 +518,8 @@ class Script:
     def _barrier(self, group: Group, step: Step, total: Sum | None) -> Generator[float | None, None, Results]:
         """`total`: None in an exchange."""
         wanted = not self._trip and self.swarm.stops(self.worker.place, self.course.number(step))
-        ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
-        willing = saves.saver.willing(self.steps.requests.save, free=not (saves.busy or saves.news.is_on_trial))
+        ends, saves = self.steps.votes_to_end(wanted=wanted), self.worker.saves
+        willing = saves.saver.willing(self.steps.requests.save, free=not (saves.busy or saves.news.is_trying_update))
         logged = tuple(self._contributions.values()) if self._trip else ()
         mine = Part(ends, self.steps.cost, self.steps.requests.resharding, willing, logged, self.replica.said)
         parts = yield from self._gather("barrier", step, mine, point="barrier part sent")

@@ -110,7 +110,7 @@ class UpdateChecks:
         update = new.update
         if update is None or update == old.update:
             return
-        if update.stage is UpdateStage.TRYING and not old.is_on_trial:
+        if update.stage is UpdateStage.TRYING and not old.is_trying_update:
             trained = self.simulation.course.number(self.simulation.checks.furthest + 1)
             hold(update.step == trained, f"the new code begins at step {update.step}, and the old has done {trained}")
         if update.stage is UpdateStage.DONE:

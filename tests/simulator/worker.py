@@ -139,7 +139,7 @@ class Worker(Client):
     def tell_what_was_fed(self) -> None:
         """As keepers do: whenever they look, and for as long as the worker lives."""
         applied = self.script.steps.position.applied
-        if self.script.steps.follows and applied is not None:
+        if self.script.steps.has_catch_up_state and applied is not None:
             self.feed(machine.Fed(applied))
 
     def _heartbeat(self) -> None:
@@ -164,7 +164,7 @@ class Worker(Client):
             stops=script.stops,
             paused=script.paused or self.code.held is not None,
             saved=bool(self._goes_with),
-            is_on_trial=self.saves.news.is_on_trial,
+            is_trying_update=self.saves.news.is_trying_update,
         ):
             case leaderless.SendVote(vote, peers):
                 for peer in (self.simulation.workers[w] for w in peers):
@@ -205,7 +205,7 @@ class Worker(Client):
         stall = self.device.stall(self.world.now)
         return replace(
             status,
-            shards=steps.dealt(steps.next_step) if stall.seconds else (),
+            shards=steps.assigned_shards(steps.next_step) if stall.seconds else (),
             device_wait_s=stall.seconds,
             in_collective=stall.in_collective,
             cursor=self.simulation.course.cursor(0 if status.applied is None else status.applied + 1),
@@ -280,9 +280,11 @@ class Worker(Client):
             return
         if self.script.phase is Phase.READY:
             self.begin_following()
-        self.script.steps.hear(Instructions.of(cluster_state))
+        self.script.steps.set_instructions(Instructions.of(cluster_state))
         living, rollbacks = cluster_state.living_members, cluster_state.rollbacks
-        self.saves.news = News(cluster_state.save, living, rollbacks=rollbacks, is_on_trial=cluster_state.is_on_trial)
+        self.saves.news = News(
+            cluster_state.save, living, rollbacks=rollbacks, is_trying_update=cluster_state.is_trying_update
+        )
         self.wake()
         is_outdated = self.script.steps.is_outdated(cluster_state.checkpoints)
         self.feed(machine.ClusterStateSeen(cluster_state, is_outdated, done=self.script.phase is Phase.DONE))

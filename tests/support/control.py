@@ -18,13 +18,13 @@ from typing import Self
 from orch_core.contracts.address import joined
 from orch_core.contracts.ids import CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
-from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.network import links
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.main import start_server
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import Decide
 from orch_runtime.protocol.leader.pluggable_rules import Rules

@@ -22,9 +22,9 @@ from orch_core.contracts.ids import (
     slot_and_incarnation,
 )
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
-from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.messages.status import AgentProgress, Progress, WorkerProgress
 from orch_runtime.status_types import StatusJson
 from orch_testing.checkpoint import MemoryStore
 
@@ -54,8 +54,8 @@ def snapshot(workers: int) -> JobSnapshot:
     state = replace(ClusterState(spec, 1.0), status=JobStatus.RUNNING, places=slots, views=(view,), views_total=2)
     state = replace(state, wanted=workers)
     for worker in dead:
-        state = state.told(10.0, "died", f"{worker} {KILLED}", worker, host=f"node{DEAD_HOST}", cause="SIGKILL")
-    state = state.told(
+        state = state.with_event(10.0, "died", f"{worker} {KILLED}", worker, host=f"node{DEAD_HOST}", cause="SIGKILL")
+    state = state.with_event(
         10.0, "view", f"view 2: {', '.join(members)} ({reason})", view=view.number, cause="death", workers=view.workers
     )
     agents = tuple(AgentProgress(host, PER_HOST, PER_HOST) for host in dict.fromkeys(row.host for row in rows))

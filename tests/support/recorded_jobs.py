@@ -8,9 +8,9 @@ from pathlib import Path
 from orch_core.contracts import codec
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobFile, JobSpec
-from orch_core.curves import file_format
-from orch_core.curves.file_format import STEP, VERSION, Block
+from orch_runtime.curves import file_format
 from orch_runtime.curves.compaction import STEPS_PER_FILE
+from orch_runtime.curves.file_format import STEP, VERSION, Block
 from orch_runtime.curves.open_files import OpenFiles
 from orch_runtime.curves.shared_buffer import CurveBuffer, CurveWriter
 

@@ -47,7 +47,7 @@ def test_a_forked_child_does_not_keep_a_watched_connection_open():
 
 def test_a_forked_child_does_not_keep_a_dialled_connection_open():
     server = socket.create_server(("127.0.0.1", 0))
-    near = links.dial_and_wait("{}:{}".format(*server.getsockname()), 10)
+    near = links.dial_blocking("{}:{}".format(*server.getsockname()), 10)
     far, _ = server.accept()
     pid = fork_and_hold()
     try:

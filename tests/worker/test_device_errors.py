@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from orch_core.contracts.device_messages import DeviceBrief, DeviceState
+from orch_core.contracts.device_messages import DeviceState, HostDevices
 from orch_runtime.worker import device_check
 from orch_runtime.worker.device_errors import collective_fault, device_fault, is_out_of_memory
 from orch_runtime.worker.device_guard import DeviceGuard
@@ -60,7 +60,7 @@ def test_only_an_error_of_a_collectives_backend_may_be_the_hosts():
 
 @pytest.mark.parametrize("ended", [False, True])
 def test_an_error_of_a_collective_is_a_crash_only_until_training_has_ended(monkeypatch, ended):
-    guard, reported = DeviceGuard(0, DeviceBrief(), {}), []
+    guard, reported = DeviceGuard(0, HostDevices(), {}), []
     monkeypatch.setattr(guard, "_exit", lambda state, *_: reported.append(state))
     if ended:
         guard.training_ended()
@@ -89,7 +89,7 @@ def test_the_check_finds_a_wrong_result_and_draws_no_random_numbers(monkeypatch)
     ("steps", "ended", "exits"), [(0, False, True), (3, False, True), (4, False, False), (0, True, False)]
 )
 def test_a_joiners_lack_of_memory_is_blamed_on_its_device_only_in_its_first_steps(monkeypatch, steps, ended, exits):
-    guard, reported = DeviceGuard(0, DeviceBrief(joins=True), {}), []
+    guard, reported = DeviceGuard(0, HostDevices(joins=True), {}), []
     monkeypatch.setattr(guard, "_exit", lambda state, *_: reported.append(state))
     for step in range(steps):
         guard.computes(step)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_core.contracts.device_messages import Device, DeviceBrief
+from orch_core.contracts.device_messages import Device, HostDevices
 from orch_core.contracts.job import JobSpec
 from orch_runtime.worker import accelerator, device_selection, main, script_errors
 from orch_runtime.worker.device_guard import DeviceGuard
@@ -32,7 +32,7 @@ def selected(monkeypatch, tmp_path):
 
         monkeypatch.setattr(torch.cuda, "device_count", device_count)
         environment = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
-        DeviceGuard(slot, DeviceBrief(**brief), environment).select()
+        DeviceGuard(slot, HostDevices(**brief), environment).select()
         return environment.get("CUDA_VISIBLE_DEVICES")
 
     return select
@@ -60,7 +60,7 @@ def test_each_worker_of_a_host_sees_a_gpu_of_its_own(selected, slot, visible, co
 def test_the_driver_does_not_start_before_the_script(monkeypatch, count, expected):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
     monkeypatch.setattr(os, "environ", {})
-    (guard := DeviceGuard(3, DeviceBrief(), os.environ)).select()
+    (guard := DeviceGuard(3, HostDevices(), os.environ)).select()
     main._set_rank_variables(WorkerSettings(JobSpec("test"), "w3.1"), guard)
     assert os.environ["LOCAL_RANK"] == expected
 

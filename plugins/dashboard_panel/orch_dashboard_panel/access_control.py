@@ -43,7 +43,7 @@ QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range"})  # a POST to these
 POLICY_VIOLATION = 1008
 LOCAL_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
 DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
-ASKING: Final = Path(__file__).parent / "pages" / "asking.html"
+TOKEN_PROMPT: Final = Path(__file__).parent / "pages" / "asking.html"
 
 
 class Guard:
@@ -99,39 +99,41 @@ class Guard:
     def _refusal(self, scope: Scope) -> Response | None:
         headers = Headers(scope=scope)
         host = headers.get("host", "")
-        is_here = self._is_open and _name(host) in self._names
+        is_local = self._is_open and _name(host) in self._names
         is_write = scope["type"] == "websocket" or scope["method"] not in SAFE_METHODS
         forwarded = map(str.strip, headers.get("x-forwarded-host", "").split(","))
         if is_write and not _same_origin(headers.get("origin"), (host, urlsplit(self._url).netloc, *forwarded)):
-            return _refused(403, "requests of other sites are refused")
-        if given := self._given_in_address(scope, headers):
+            return _error_response(403, "requests of other sites are refused")
+        if given := self._exchange_url_token(scope, headers):
             return given
-        if scope["path"] in OPEN_PATHS or self._may(scope, headers, is_write=is_write, is_here=is_here):
+        if scope["path"] in OPEN_PATHS or self._is_authorized(scope, headers, is_write=is_write, is_local=is_local):
             return None
         if _is_browser_navigation(scope, headers):
-            return HTMLResponse(ASKING.read_text(), 401)
-        if self._is_open and not is_here:
-            return _refused(421, f"this server is not {host!r}: use http://localhost:PORT, or show the page's token")
-        return _refused(401, "show the page's token (in dashboard.json) as Authorization: Bearer TOKEN")
+            return HTMLResponse(TOKEN_PROMPT.read_text(), 401)
+        if self._is_open and not is_local:
+            return _error_response(
+                421, f"this server is not {host!r}: use http://localhost:PORT, or show the page's token"
+            )
+        return _error_response(401, "show the page's token (in dashboard.json) as Authorization: Bearer TOKEN")
 
-    def _may(self, scope: Scope, headers: Headers, *, is_write: bool, is_here: bool) -> bool:
+    def _is_authorized(self, scope: Scope, headers: Headers, *, is_write: bool, is_local: bool) -> bool:
         reads = not is_write or scope["type"] == "websocket" or scope["path"].startswith(OTLP_PREFIX)
         reads = reads or scope["path"] in QUERIES
-        if is_here and reads and not _asks_for_cookie(scope):
+        if is_local and reads and not _has_url_token(scope):
             return True
         return self._has_any(headers, self._cookie_values)
 
     def _has_any(self, headers: Headers, tokens: Collection[str]) -> bool:
         bearer, cookie = headers.get("authorization", "").removeprefix("Bearer "), _cookie(headers, self._cookie)
-        return _is_any(bearer, tokens) or _is_any(cookie, [self._cookie_values[token] for token in tokens])
+        return _matches_any(bearer, tokens) or _matches_any(cookie, [self._cookie_values[token] for token in tokens])
 
-    def _given_in_address(self, scope: Scope, headers: Headers) -> Response | None:
+    def _exchange_url_token(self, scope: Scope, headers: Headers) -> Response | None:
         """Handle a valid `?token=...`: return a redirect to the URL without it that sets the cookie.
 
         Else return None.
         """
         query = _query(scope)
-        if not _asks_for_cookie(scope) or not _is_any(query["token"][0], self._cookie_values):
+        if not _has_url_token(scope) or not _matches_any(query["token"][0], self._cookie_values):
             return None
         rest = urlencode({key: values for key, values in query.items() if key != "token"}, doseq=True)
         path = "/" + scope["path"].lstrip("/")  # prevents an open redirect such as "//evil.example"
@@ -174,7 +176,7 @@ def _derived(token: str, what: str) -> str:
     return hmac.new(token.encode(), f"orch dashboard {what}".encode(), hashlib.sha256).hexdigest()
 
 
-def _refused(code: int, sentence: str) -> Response:
+def _error_response(code: int, sentence: str) -> Response:
     headers = {"WWW-Authenticate": "Bearer"} if code == 401 else None
     return JSONResponse({"detail": sentence}, code, headers)
 
@@ -208,7 +210,7 @@ def _name(host: str) -> str:
         return ""
 
 
-def _asks_for_cookie(scope: Scope) -> bool:
+def _has_url_token(scope: Scope) -> bool:
     return scope["type"] == "http" and scope["method"] == "GET" and "token" in _query(scope)
 
 
@@ -221,6 +223,6 @@ def _cookie(headers: Headers, name: str) -> str:
     return cookie_parser("; ".join(headers.getlist("cookie"))).get(name, "")
 
 
-def _is_any(given: str, wanted: Collection[str]) -> bool:
+def _matches_any(given: str, wanted: Collection[str]) -> bool:
     sent = given.encode("utf-8", "surrogateescape")
     return any(hmac.compare_digest(sent, one.encode()) for one in wanted)

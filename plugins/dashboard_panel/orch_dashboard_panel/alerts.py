@@ -101,19 +101,19 @@ class RuleHealth:
 InstantQuery: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]
 
 
-def ask(expression: Expression, store: Store, at_s: float, since_s: float = -np.inf) -> Sequence[Row]:
+def instant_query(expression: Expression, store: Store, at_s: float, since_s: float = -np.inf) -> Sequence[Row]:
     return evaluate(expression, store, np.array([at_s]), since_s).rows
 
 
 class Alerts:
     """The alerts and silences of one job.
 
-    The `ask` argument is the function that evaluates a rule's expression at one time.
+    The `instant_query` argument is the function that evaluates a rule's expression at one time.
     """
 
-    def __init__(self, store: Store, rules: RuleFile, ask: InstantQuery = ask) -> None:
+    def __init__(self, store: Store, rules: RuleFile, instant_query: InstantQuery = instant_query) -> None:
         self._store = store
-        self._instant_query = ask
+        self._instant_query = instant_query
         self.rules = rules
         self.silences: dict[str, Silence] = {}
         self.health: dict[tuple[str, str], RuleHealth] = {}
@@ -197,7 +197,7 @@ class Alerts:
 
     # ---- across a restart
 
-    def kept(self, now_s: float) -> list[tuple[str, str]]:
+    def serialize(self, now_s: float) -> list[tuple[str, str]]:
         """Serialize each pending or firing alert as (id, JSON), for :meth:`resume` after a restart."""
         queries = self._queries()
         return [
@@ -212,7 +212,7 @@ class Alerts:
         count towards the `for` duration of a pending alert.
 
         Raises:
-            ValueError, TypeError, KeyError: A body does not have the format of :meth:`kept`.
+            ValueError, TypeError, KeyError: A body does not have the format of :meth:`serialize`.
         """
         queries, newest_s = self._queries(), 0.0
         for body in bodies:
@@ -283,7 +283,7 @@ class Alerts:
             found.acknowledged_by = who
         return found
 
-    def forget_silences(self, before_s: float) -> None:
+    def expire_silences(self, before_s: float) -> None:
         self.silences = {key: silence for key, silence in self.silences.items() if silence.ends_s > before_s}
 
 
@@ -292,7 +292,7 @@ def _id(key: Key) -> str:
     return hashlib.sha256(repr(key).encode()).hexdigest()[:12]
 
 
-def restored(body: str) -> Silence:
+def parse_silence(body: str) -> Silence:
     """Parse a silence from the JSON encoding of `Silence.to_json`."""
     fields = json.loads(body)
     return Silence(**{**fields, "matchers": tuple(matcher(text) for text in fields["matchers"])})

@@ -13,7 +13,7 @@ import time
 
 from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel import job_history, recorded_curves
-from orch_dashboard_panel.dashboard_state import TICK_S, Board
+from orch_dashboard_panel.dashboard_state import TICK_S, DashboardState
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
 
 POLL_S = 2.0
@@ -26,7 +26,7 @@ TELEMETRY_TIMEOUT_S = 15.0  # how long to wait for the first telemetry of a runn
 logger = logging.getLogger(__name__)
 
 
-async def run(board: Board) -> None:
+async def run(board: DashboardState) -> None:
     """Load missing curves and events from the job's folder into the dashboard's store, until the job ends."""
     job, deadline = board.job, time.monotonic() + TELEMETRY_TIMEOUT_S
 
@@ -36,7 +36,7 @@ async def run(board: Board) -> None:
 
     while job.status.get("status") == UNKNOWN:  # noqa: ASYNC110
         await asyncio.sleep(TICK_S)
-    if job.continued:
+    if job.earlier_runs:
         await asyncio.to_thread(board.load_earlier_runs)
         _reload(board)
     while is_awaiting_telemetry():  # noqa: ASYNC110
@@ -44,7 +44,7 @@ async def run(board: Board) -> None:
     await asyncio.gather(_follow_curves(board), _follow_events(board))
 
 
-async def _follow_curves(board: Board) -> None:
+async def _follow_curves(board: DashboardState) -> None:
     is_first, is_last, read_at, cost_s = True, False, -math.inf, 0.0
 
     def load_curves(until_s: float) -> tuple[bool, float]:
@@ -66,9 +66,9 @@ async def _follow_curves(board: Board) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def _follow_events(board: Board) -> None:
+async def _follow_events(board: DashboardState) -> None:
     job, is_last, read = board.job, False, None
-    if board.telemetry == "received" and (job.continued or job.is_over):
+    if board.telemetry == "received" and (job.earlier_runs or job.is_over):
         await _add_events(board, math.inf if job.is_over else job.resumed_s)
     while not is_last and board.telemetry != "received":
         is_last = job.is_over
@@ -79,9 +79,9 @@ async def _follow_events(board: Board) -> None:
         await asyncio.sleep(POLL_S)
 
 
-async def _add_events(board: Board, until_s: float = math.inf) -> None:
+async def _add_events(board: DashboardState, until_s: float = math.inf) -> None:
     try:
-        events = json.loads(await board.job.order("history", "--json", timeout_s=HISTORY_TIMEOUT_S))["events"]
+        events = json.loads(await board.job.run_command("history", "--json", timeout_s=HISTORY_TIMEOUT_S))["events"]
     except (JobError, OSError, ValueError) as error:
         logger.warning("event=history-not-read error=%r", str(error))
     else:
@@ -89,6 +89,6 @@ async def _add_events(board: Board, until_s: float = math.inf) -> None:
     _reload(board)
 
 
-def _reload(board: Board) -> None:
+def _reload(board: DashboardState) -> None:
     """Notify viewers that they must reload their data, because the live stream carries only new points."""
     board.feed.send("backfill", dict)

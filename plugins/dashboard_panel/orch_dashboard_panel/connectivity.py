@@ -7,7 +7,7 @@ The two directions are separate, because a link may work one way only.
 
 Partitions come from events, whose attribute `orch.ends` names the endpoints. A partition lasts until an event reports
 that it has healed, or until the job's status no longer lists it. The job reports every unresponsive process as a
-partition, so `explained` first relabels the events that a coordinator's death has caused.
+partition, so `events_with_outages` first relabels the events that a coordinator's death has caused.
 """
 
 from collections import Counter
@@ -66,9 +66,11 @@ class Connectivity:
         }
 
 
-def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False) -> Connectivity:
+def compute_connectivity(
+    status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False
+) -> Connectivity:
     """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
-    events = [event for event in explained(store, status, now_s) if event.name in (PARTITION, HEALED)]
+    events = [event for event in events_with_outages(store, status, now_s) if event.name in (PARTITION, HEALED)]
     cuts = partitions(events, open_partitions(status))
     open_ends = {cut.ends for cut in cuts if cut.healed_s is None}
     leader = str(status.get("leader") or "")
@@ -94,7 +96,7 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bo
     return Connectivity(leader, nodes, links.cut, unknown, cuts, count - len(workers))
 
 
-def explained(store: Store, status: Mapping[str, Any], now_s: float) -> list[Event]:
+def events_with_outages(store: Store, status: Mapping[str, Any], now_s: float) -> list[Event]:
     """Return the store's events, with each partition that a coordinator's death has caused relabelled as an outage.
 
     Until a dead coordinator has restarted, it does not respond, and agents may find no leader. Other processes report

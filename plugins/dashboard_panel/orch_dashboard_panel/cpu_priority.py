@@ -59,17 +59,17 @@ class CpuPriority:
             return
         self._niceness = niceness
 
-    def hurry(self) -> None:
+    def boost(self) -> None:
         """Raise the CPU priority for BOOST_S seconds, because a user is waiting for a response or for the exit."""
         self._requested_at = self._clock()
         self.update(0)
 
-    def noticing(self, app: ASGIApp) -> ASGIApp:
+    def boost_on_requests(self, app: ASGIApp) -> ASGIApp:
         """Wrap `app` so that requests raise the CPU priority, except OTLP exports, health checks and metric scrapes."""
 
         async def middleware(scope: Scope, receive: Receive, send: Send) -> None:
             if not scope.get("path", "").startswith(PROGRAM_PATHS):
-                self.hurry()
+                self.boost()
             await app(scope, receive, send)
 
         return middleware

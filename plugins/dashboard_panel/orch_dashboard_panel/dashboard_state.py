@@ -1,7 +1,7 @@
 """The dashboard's state and its periodic work: evaluating alerts, computing insights and saving history.
 
-This module opens no ports. One task calls :meth:`Board.run`. Periodic disk writes run in a thread. If a tick fails, the
-error is logged and the next tick runs as usual.
+This module opens no ports. One task calls :meth:`DashboardState.run`. Periodic disk writes run in a thread.
+If a tick fails, the error is logged and the next tick runs as usual.
 """
 
 import asyncio
@@ -21,21 +21,21 @@ from typing import Any, Literal
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.host_summary import summarize_hosts
 from orch_dashboard_panel import metric_summaries, rule_file_copy
-from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, ask, restored
-from orch_dashboard_panel.connectivity import HEALED, PARTITION, explained, reach
-from orch_dashboard_panel.insight_queries import Figures
-from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
+from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, instant_query, parse_silence
+from orch_dashboard_panel.connectivity import HEALED, PARTITION, compute_connectivity, events_with_outages
+from orch_dashboard_panel.insight_queries import InsightQueries
+from orch_dashboard_panel.insights import Insight, compute, record_clock_offsets
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.live_feed import METRIC, Feed
 from orch_dashboard_panel.notify import Grouping, Sender
-from orch_dashboard_panel.otlp import Intake
+from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.rules import RULES_FILE, RuleBook, RuleError
 from orch_dashboard_panel.sqlite_storage import FILE, EarlierRuns, History
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 
 TICK_S = 0.25
 HOSTS_S = 1.0
-REACH_S = 2.0  # between two computations of a large job's connectivity
+CONNECTIVITY_INTERVAL_S = 2.0  # between two computations of a large job's connectivity
 INSIGHTS_S = 10.0
 SEAL_S = 30.0
 DELIVERY_S = 15.0  # for the last notifications; the parent kills the process after `process.END_S`
@@ -43,20 +43,20 @@ REASON_LIMIT = 1000  # characters
 LATE_S = 2.0  # points of the last seconds may still be on their way to the store
 OLD_STATUS_S = 10.0  # a status is due every second, and takes some more without a leader
 SENT_BY_ALL_JOBS = ("orch.raft.term", "orch.view.number", "process.uptime")
-SILENCE_KEPT_S = 86_400.0
+SILENCE_RETENTION_S = 86_400.0
 NEW_PHASES_LIMIT = 20_000  # between two ticks
 NEW_SPANS_LIMIT = 2_000
 ALERT_EVENT = "orch.alert."
 HISTORY_EVENTS = frozenset({f"{ALERT_EVENT}{state}" for state in (State.FIRING, State.RESOLVED)})
 STAND_IN_ALERT = "SubmittingHostLost"
 DROPS = "orch.dashboard.dropped"
-SILENCES, ALERTS = "silence", "alert"  # kinds of records for `History.keep`
+SILENCES, ALERTS = "silence", "alert"  # kinds of records for `History.save_records`
 UNREADABLE_RECORD = (RuleError, ValueError, TypeError, KeyError)  # from records of another version, which are skipped
 
 logger = logging.getLogger(__name__)
 
 
-class Board:
+class DashboardState:
     """The state of one job's dashboard: its telemetry store, history, alerts, insights and live feed."""
 
     def __init__(self, job: Job, rules: Path | None = None, clock: Callable[[], float] = time.time) -> None:
@@ -73,12 +73,12 @@ class Board:
         self.job = job
         self.clock = clock
         self.store = Store(clock=clock)
-        self.intake = Intake(self.store)
+        self.intake = OtlpIngester(self.store)
         self.history = History(job.folder / FILE)
-        self.rulebook = RuleBook(rules or _rules_beside(job.folder))
+        self.rulebook = RuleBook(rules or _default_rules_path(job.folder))
         # Rules see only this run. Otherwise the pause before a resume would look like a stall or a missing leader.
         self.alerts = Alerts(
-            self.store, self.rulebook.rules, lambda query, store, at_s: ask(query, store, at_s, job.resumed_s)
+            self.store, self.rulebook.rules, lambda query, store, at_s: instant_query(query, store, at_s, job.resumed_s)
         )
         self._insights: list[Insight] | None = []  # None: out of date
         self.dismissed: set[str] = set()  # ids of insights; an id is removed once its insight no longer applies
@@ -87,18 +87,21 @@ class Board:
         self._grouping = Grouping()
         self.summaries = metric_summaries.Summaries(self.store)
         self._is_large = False
-        self._reach: tuple[float, dict[str, Any]] = (-REACH_S, {})  # of a large job: its time, and the result
+        self._connectivity: tuple[float, dict[str, Any]] = (
+            -CONNECTIVITY_INTERVAL_S,
+            {},
+        )  # of a large job: its time, and the result
         self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
-        self._is_relieved = self._has_failed = self._has_earlier_runs = False
+        self._is_on_standby = self._has_failed = self._has_earlier_runs = False
         self._copied: str | None = None  # the text of `rule_file_copy`
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
         self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
         self.store.phase_listeners.append(self._new_phases.extend)
         self.store.span_listeners.append(self._new_spans.append)
-        self.store.listeners.append(lambda event: self.feed.send("events", lambda: [self._explained(event)]))
+        self.store.listeners.append(lambda event: self.feed.send("events", lambda: [self._relabel_outage(event)]))
 
     def load(self) -> None:
         """Load the saved telemetry, silences and alerts of this job, and the telemetry of the runs that it resumed.
@@ -107,30 +110,32 @@ class Board:
         """
         self.history.load(self.store, self.now_s)
         self.load_earlier_runs()
-        for body in self.history.kept(SILENCES):
+        for body in self.history.load_records(SILENCES):
             with contextlib.suppress(*UNREADABLE_RECORD):
-                silence = restored(body)
+                silence = parse_silence(body)
                 self.alerts.silences[silence.id] = silence
-        self._take_rules(self.clock())  # an alert is restored only if its rule is known
-        kept_s = 0.0
-        for body in () if self.job.stands_in else self.history.kept(ALERTS):  # others have sent alerts since then
+        self._reload_rules(self.clock())  # an alert is restored only if its rule is known
+        saved_s = 0.0
+        for body in (
+            () if self.job.stands_in else self.history.load_records(ALERTS)
+        ):  # others have sent alerts since then
             with contextlib.suppress(*UNREADABLE_RECORD):
-                kept_s = max(kept_s, self.alerts.resume([body], self.now_s))
-        self._grouping.resume(self.alerts, kept_s)
+                saved_s = max(saved_s, self.alerts.resume([body], self.now_s))
+        self._grouping.resume(self.alerts, saved_s)
 
     def load_earlier_runs(self) -> None:
         """Load the runs that the job has resumed, once. A job that starts has no status yet when `load` is called."""
-        if self.job.continued and not self._has_earlier_runs:
+        if self.job.earlier_runs and not self._has_earlier_runs:
             self._has_earlier_runs = True
-            EarlierRuns(self.job.continued).load(self.store, self.job.resumed_s, self.now_s)
+            EarlierRuns(self.job.earlier_runs).load(self.store, self.job.resumed_s, self.now_s)
 
     def logged_names(self) -> list[str]:
         """Return the names of all values that the script has logged, as far as telemetry has brought them."""
-        return list(dict.fromkeys([*EarlierRuns(self.job.continued).logged_names(), *self.history.logged_names()]))
+        return list(dict.fromkeys([*EarlierRuns(self.job.earlier_runs).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
         """Yield the values that telemetry has brought of each step between `start_s` and `end_s`, from all runs."""
-        yield from EarlierRuns(self.job.continued).logged(start_s, end_s, self.history.first_logged())
+        yield from EarlierRuns(self.job.earlier_runs).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 
     @property
@@ -147,7 +152,7 @@ class Board:
     def insights(self) -> list[Insight]:
         """The current insights. They are computed only when somebody asks, and at most every INSIGHTS_S seconds."""
         if self._insights is None:
-            self._insights = compute(Figures(self.store, self.now_s, self.job.resumed_s, self.job.spec))
+            self._insights = compute(InsightQueries(self.store, self.now_s, self.job.resumed_s, self.job.spec))
             self.dismissed &= {insight.id for insight in self._insights}
         return self._insights
 
@@ -188,7 +193,7 @@ class Board:
     async def close(self) -> None:
         """Save the history, raise the alert of a job that has just failed, and deliver the queued notifications."""
         await self._write(is_last=True)  # at once, because a resume may be about to move the file
-        await self.job.learn_end(may_ask=bool(self.alerts.rules.receivers))
+        await self.job.refresh_final_status(may_run_status=bool(self.alerts.rules.receivers))
         if self.job.failure:
             self._alert(self.clock())
             await self._write(is_last=True)
@@ -207,13 +212,13 @@ class Board:
 
     def _alert(self, now_s: float) -> None:
         """Evaluate the rules and notify. `self.now_s` stops when the job ends, so a failure forces a last round."""
-        self._take_rules(now_s)
+        self._reload_rules(now_s)
         if is_last := bool(self.job.failure) and not self._has_failed:
             self._has_failed = True
             self.store.set("orch.job.failed", self.now_s, 1.0, (("orch_reason", self.job.failure[:REASON_LIMIT]),))
         for transition in self.alerts.evaluate(self.now_s, at_once=is_last):
             self._record_transition(transition)
-        if not self.job.is_over or (is_last and self.job.is_end_new):
+        if not self.job.is_over or (is_last and self.job.has_ended_since_start):
             self._notify(now_s)
 
     def _notify(self, now_s: float) -> None:
@@ -222,14 +227,14 @@ class Board:
         A relieved stand-in gets no telemetry, so its alerts only seem to be resolved. It sends nothing but the end of
         its own alert, and begins anew if it is needed again.
         """
-        was_relieved, self._is_relieved = self._is_relieved, self.job.stands_in and not self.job.needs_stand_in
-        if was_relieved and not self._is_relieved:
+        was_on_standby, self._is_on_standby = self._is_on_standby, self.job.stands_in and not self.job.needs_stand_in
+        if was_on_standby and not self._is_on_standby:
             self._grouping = Grouping()
         for notification in self._grouping.due(self.alerts, now_s, at_once=self.job.is_over):
-            if not self._is_relieved or notification.alertname == STAND_IN_ALERT:
+            if not self._is_on_standby or notification.alertname == STAND_IN_ALERT:
                 self.sender.send(notification)
 
-    def _take_rules(self, now_s: float) -> None:
+    def _reload_rules(self, now_s: float) -> None:
         if not self.rulebook.poll():
             return
         if self.rulebook.error:
@@ -309,34 +314,37 @@ class Board:
 
     def events(self) -> list[Event]:
         """Return the events as users see them, oldest first. Unlike in the store, a failover is no partition."""
-        return explained(self.store, self.job.status, self.now_s)
+        return events_with_outages(self.store, self.job.status, self.now_s)
 
-    def _explained(self, event: Event) -> Event:
+    def _relabel_outage(self, event: Event) -> Event:
         shown = self.events() if event.name in (PARTITION, HEALED) else ()
         return next((one for one in shown if one.attributes is event.attributes), event)
 
-    def describe_reach(self) -> dict[str, Any]:
-        if not self.is_large or abs(self.clock() - self._reach[0]) >= REACH_S:
-            self._reach = self.clock(), reach(self.job.status, self.store, self.now_s, is_large=self.is_large).to_json()
-        return self._reach[1]
+    def describe_connectivity(self) -> dict[str, Any]:
+        if not self.is_large or abs(self.clock() - self._connectivity[0]) >= CONNECTIVITY_INTERVAL_S:
+            self._connectivity = (
+                self.clock(),
+                compute_connectivity(self.job.status, self.store, self.now_s, is_large=self.is_large).to_json(),
+            )
+        return self._connectivity[1]
 
     def describe_hosts(self) -> dict[str, Any]:
         """Return the workers' summary by host, outliers first. A large job's hosts also have their current metrics."""
         summary = asdict(summarize_hosts(self.job.status))
-        hosts = [{**host, "metrics": self.summaries.of_hosts.get(host["name"], {})} for host in summary["hosts"]]
+        hosts = [{**host, "metrics": self.summaries.metrics_by_host.get(host["name"], {})} for host in summary["hosts"]]
         return {**summary, "hosts": hosts, "highest": self.summaries.highest}
 
-    def keep_silences(self) -> None:
-        self.alerts.forget_silences(self.clock() - SILENCE_KEPT_S)
+    def save_silences(self) -> None:
+        self.alerts.expire_silences(self.clock() - SILENCE_RETENTION_S)
         bodies = [(silence.id, json.dumps(silence.to_json())) for silence in self.alerts.silences.values()]
-        self._keep(SILENCES, bodies)
+        self._save_records(SILENCES, bodies)
 
-    def keep_alerts(self) -> None:
-        self._keep(ALERTS, self.alerts.kept(self.now_s))
+    def save_alerts(self) -> None:
+        self._save_records(ALERTS, self.alerts.serialize(self.now_s))
 
-    def _keep(self, kind: str, bodies: list[tuple[str, str]]) -> None:
+    def _save_records(self, kind: str, bodies: list[tuple[str, str]]) -> None:
         try:
-            self.history.keep(kind, bodies)
+            self.history.save_records(kind, bodies)
         except sqlite3.Error as error:  # e.g. a full disk: the records stay in memory until the next restart
             logger.warning("event=not-kept kind=%s error=%r", kind, error)
 
@@ -346,7 +354,7 @@ class Board:
         self.feed.send("job", self.describe_job, is_state=True)
         self.feed.send("alerts", lambda: [self.describe(alert) for alert in self.alerts.active], is_state=True)
         self.feed.send("insights", self.describe_insights, is_state=True)
-        self.feed.send("reach", self.describe_reach, is_state=True)
+        self.feed.send("reach", self.describe_connectivity, is_state=True)
         self._send_phases()
         if new := [self._new_spans.popleft() for _ in range(len(self._new_spans))]:
             self.feed.send("spans", lambda: new)
@@ -384,7 +392,7 @@ class Board:
         self._due_s[self._update_insights] = now_s + INSIGHTS_S
         self._insights = None
         if self.job.is_running:
-            keep_clock_offsets(self.store, Figures(self.store, self.now_s, self.job.resumed_s))
+            record_clock_offsets(self.store, InsightQueries(self.store, self.now_s, self.job.resumed_s))
         counts = self.store.counts
         dropped = sum(count for reason, count in counts.items() if reason.startswith("dropped."))
         for name, value in {
@@ -402,7 +410,7 @@ class Board:
         self._due_s[self._seal] = now_s + SEAL_S
         await self._write(is_last=self.job.is_over)
 
-    async def keep_logged(self) -> None:
+    async def save_logged(self) -> None:
         """Write the buffered per-step logged values to the history database, which is the only place they are read
         from.
         """
@@ -421,17 +429,17 @@ class Board:
 
         Normally the newest LATE_S seconds of points are held back, because more may arrive. `is_last` includes them.
         """
-        await asyncio.to_thread(self._keep, ALERTS, self.alerts.kept(self.now_s))
-        await self.keep_logged()
+        await asyncio.to_thread(self._save_records, ALERTS, self.alerts.serialize(self.now_s))
+        await self.save_logged()
         until_s = self.now_s + (SEAL_S if is_last else -LATE_S)
-        pieces = await asyncio.to_thread(self.store.seal, until_s, is_large=self.is_large)
+        chunks = await asyncio.to_thread(self.store.seal, until_s, is_large=self.is_large)
         phases, spans, events = self.store.take_unsaved()
         try:
-            await asyncio.to_thread(self.history.write, pieces, phases, spans, events)
+            await asyncio.to_thread(self.history.write, chunks, phases, spans, events)
         except sqlite3.Error as error:
             self._report_write_error(error)
 
 
-def _rules_beside(folder: Path) -> Path:
+def _default_rules_path(folder: Path) -> Path:
     own = folder / RULES_FILE
     return own if own.exists() else folder.parent / RULES_FILE

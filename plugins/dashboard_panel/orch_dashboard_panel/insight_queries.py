@@ -14,13 +14,13 @@ from orch_dashboard_panel.store import Event, Phase, Span, Store
 WORKER = "orch_worker"
 HOST = "host_name"
 SHARES_S, SHARES_STEPS = 60.0, 10  # window of `phase_shares`: whichever is longer
-LEAST_S = 0.5  # minimum phase time, summed over all workers, for the shares to be meaningful
+MIN_PHASE_TIME_S = 0.5  # minimum phase time, summed over all workers, for the shares to be meaningful
 _STEP = "sum(increase(orch_step_duration_seconds_sum[1h])) / sum(increase(orch_step_duration_seconds_count[1h]))"
 DIED = EventKind.DIED.log_name
-GONE_EVENTS = frozenset({DIED, EventKind.EXITED.log_name})
+EXIT_EVENTS = frozenset({DIED, EventKind.EXITED.log_name})
 
 
-class Figures:
+class InsightQueries:
     """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
 
     def __init__(
@@ -35,15 +35,15 @@ class Figures:
         """Evaluate `query` and return its values keyed by `label`, omitting NaN and keys that name an exited worker."""
         rows = evaluate(_parsed(query), self._store, np.array([self.now_s]), self._resumed_s).rows
         found = ((dict(row.labels).get(label, ""), float(row.values[0])) for row in rows)
-        return {key: value for key, value in found if not np.isnan(value) and key not in self._gone}
+        return {key: value for key, value in found if not np.isnan(value) and key not in self._exited_workers}
 
     @functools.cached_property
-    def _gone(self) -> frozenset[str]:
+    def _exited_workers(self) -> frozenset[str]:
         """The ids of the workers that have died or exited.
 
         Their last points still look fresh for some seconds, and longer on a busy host.
         """
-        ended = (event.attributes.get("orch.worker") for event in self.events(np.inf) if event.name in GONE_EVENTS)
+        ended = (event.attributes.get("orch.worker") for event in self.events(np.inf) if event.name in EXIT_EVENTS)
         return frozenset(str(worker) for worker in ended if worker)
 
     def value(self, query: str) -> float | None:
@@ -97,7 +97,7 @@ class Figures:
         spent = self._store.phase_seconds(since_s, self.now_s)
         spent.pop("step", None)
         whole = sum(spent.values())
-        return {name: seconds / whole for name, seconds in spent.items()} if whole > LEAST_S else {}
+        return {name: seconds / whole for name, seconds in spent.items()} if whole > MIN_PHASE_TIME_S else {}
 
     def phases(self, last_s: float, name: str) -> list[Phase]:
         return self._store.phases(self.now_s - last_s, self.now_s, name)

@@ -1,4 +1,4 @@
-"""Advice derived from a job's metrics: one function per insight, which reads only :class:`Figures`.
+"""Advice derived from a job's metrics: one function per insight, which reads only :class:`InsightQueries`.
 
 An insight has numeric evidence, the possible gain, and the exact option to change. A function yields nothing if the
 series it needs are missing, if their values are normal for this job, or if the remedy would cost about as much as it
@@ -16,13 +16,13 @@ from typing import Final
 import numpy as np
 
 from orch_dashboard_panel.connectivity import slot_of
-from orch_dashboard_panel.insight_queries import DIED, HOST, WORKER, Figures
+from orch_dashboard_panel.insight_queries import DIED, HOST, WORKER, InsightQueries
 from orch_dashboard_panel.rules import SEVERITIES
 from orch_dashboard_panel.store import Store
 
 WINDOW_S = 600.0
 STRAGGLER_RATIO = 1.25  # relative to the median pass time of the other workers
-LEAST_GAIN = 0.05  # smallest throughput gain that justifies replacing a worker
+MIN_GAIN = 0.05  # smallest throughput gain that justifies replacing a worker
 SYNC_SHARE = 0.30
 INPUT_SHARE = 0.15
 COMPUTE_SHARE = 0.40
@@ -35,7 +35,7 @@ LOST_SHARE = 0.05  # fraction of the workers' time lost to recoveries
 CHURN = 3  # leader changes in ten minutes
 MEMORY_SHARE = 0.85
 MEMORY_ETA_S = 1800.0
-LASTING_S = 10.0  # how long the loss must stay non-finite, because a GradScaler skips single steps
+NON_FINITE_S = 10.0  # how long the loss must stay non-finite, because a GradScaler skips single steps
 SPIKE_MADS = 6.0
 SPIKES = 3  # fewer do not justify changing a script
 PLATEAU_S = 3000.0
@@ -44,7 +44,7 @@ PLATEAU_BLOCKS = 10  # per half of the window; the variance of the block means e
 PLATEAU_CHANGE = 0.001  # relative change between the two halves
 PLATEAU_NOISE = 0.005  # relative noise above which a plateau cannot be detected
 UNEVEN_RATIO = 1.3
-WHOLE = 0.8  # a worker with fewer than this fraction of another's points has just joined
+MIN_POINTS_FRACTION = 0.8  # a worker with fewer than this fraction of another's points has just joined
 SKEW_S = 0.010
 SKEW_WINDOW_S = 60.0
 SLOW_RECOVERY_S = 0.5  # not counting the interrupted step
@@ -72,18 +72,18 @@ class Insight:
         return f"{self.kind}:{self.subject}"
 
 
-def straggler(figures: Figures) -> Iterator[Insight]:
+def straggler(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if a worker is slow, unless it only shares a core with other workers, as a replacement would."""
     # early passes are slower
-    settled = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
+    warmed_up = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
     passes = figures.by(WORKER, "quantile_over_time(0.5, orch_pass_duration_seconds[2m])")
-    passes = {worker: taken for worker, taken in passes.items() if worker in settled}
+    passes = {worker: taken for worker, taken in passes.items() if worker in warmed_up}
     speed = sum(1 / value for value in passes.values() if value > 0)
     for worker, usual in _medians_of_others(passes).items():
         if (taken := passes[worker]) < STRAGGLER_RATIO * usual or usual <= 0:
             continue
         gain = (1 / usual - 1 / taken) / speed
-        if gain < LEAST_GAIN or taken < SHORT_PASS_S or figures.hosts.get(worker) in _crowded_hosts(figures):
+        if gain < MIN_GAIN or taken < SHORT_PASS_S or figures.hosts.get(worker) in _crowded_hosts(figures):
             continue
         yield Insight(
             "straggler",
@@ -97,7 +97,7 @@ def straggler(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def communication_bound(figures: Figures) -> Iterator[Insight]:
+def communication_bound(figures: InsightQueries) -> Iterator[Insight]:
     shares = figures.phase_shares()
     share = shares.get("sync", 0.0)
     if share > SYNC_SHARE and share > shares.get("wait", 0.0) and not any(small_batch(figures)):
@@ -115,7 +115,7 @@ def communication_bound(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def _can_compress(figures: Figures) -> bool:
+def _can_compress(figures: InsightQueries) -> bool:
     """Return whether compression would save time, which needs large, uncompressed gradients that cross a network."""
     if len({*figures.hosts.values()}) < 2 or figures.spec.get("sync", "allreduce") not in UNCOMPRESSED:
         return False
@@ -123,11 +123,11 @@ def _can_compress(figures: Figures) -> bool:
     return sent_per_s * figures.step_s > COMPRESSIBLE_BYTES
 
 
-def _crowded_hosts(figures: Figures) -> set[str]:
+def _crowded_hosts(figures: InsightQueries) -> set[str]:
     return {insight.subject for insight in oversubscribed(figures)}
 
 
-def waiting(figures: Figures) -> Iterator[Insight]:
+def waiting(figures: InsightQueries) -> Iterator[Insight]:
     share = figures.phase_shares().get("wait", 0.0)
     if (
         share > SYNC_SHARE
@@ -148,7 +148,7 @@ def waiting(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def input_bound(figures: Figures) -> Iterator[Insight]:
+def input_bound(figures: InsightQueries) -> Iterator[Insight]:
     share = figures.phase_shares().get("data", 0.0)
     if share > INPUT_SHARE and share * figures.step_s > SHORT_LOAD_S:
         yield Insight(
@@ -163,7 +163,7 @@ def input_bound(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def small_batch(figures: Figures) -> Iterator[Insight]:
+def small_batch(figures: InsightQueries) -> Iterator[Insight]:
     shares, usual = figures.phase_shares(), figures.pass_s
     compute = sum(shares.get(name, 0.0) for name in ("forward", "backward", "compute"))
     if not shares or compute > COMPUTE_SHARE or usual > SHORT_PASS_S:
@@ -182,7 +182,7 @@ def small_batch(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def view_churn(figures: Figures) -> Iterator[Insight]:
+def view_churn(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if workers die often. Deaths are counted per slot, because each replacement has a new worker id."""
     ended = [event.attributes for event in figures.events(WINDOW_S) if event.name == DIED]
     lost = {str(one.get("orch.worker", "")) for one in ended if one.get("orch.cause") != "removed"}
@@ -208,7 +208,7 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
             )
         return
     caused = share * times / len(lost)
-    pays = caused > 2 / workers
+    is_worth_draining = caused > 2 / workers
     yield Insight(
         "view-churn",
         slot,
@@ -217,14 +217,16 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
         f"{times} of {len(lost)} deaths in ten minutes were those of {slot}; recoveries from them took {caused:.1%} of"
         " the time",
         f"{caused:.0%} more steps without {slot}, which is {1 / workers:.0%} of the workers"
-        if pays
+        if is_worth_draining
         else "the job continues: more than --max-restarts deaths in one slot within ten minutes (default: 3) end it",
-        f"orch drain {slot}, until its host is stable again" if pays else f"orch logs {slot} shows why it dies",
+        f"orch drain {slot}, until its host is stable again"
+        if is_worth_draining
+        else f"orch logs {slot} shows why it dies",
         numbers,
     )
 
 
-def leader_churn(figures: Figures) -> Iterator[Insight]:
+def leader_churn(figures: InsightQueries) -> Iterator[Insight]:
     changes = figures.value("max(changes(orch_raft_term[10m]))")
     if changes is None or changes <= CHURN:
         return
@@ -246,7 +248,7 @@ def leader_churn(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def slow_commit(figures: Figures) -> Iterator[Insight]:
+def slow_commit(figures: InsightQueries) -> Iterator[Insight]:
     commit, count = figures.value(_SLOW_COMMIT), figures.value(_COMMITS) or 0.0
     if commit is not None and commit > SLOW_COMMIT_S and count >= COMMITS:
         yield Insight(
@@ -261,7 +263,7 @@ def slow_commit(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def fragile_quorum(figures: Figures) -> Iterator[Insight]:
+def fragile_quorum(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if the number of coordinators is even or less than three.
 
     Every coordinator that reported in the last ten minutes counts, even if it is silent at the moment. If
@@ -286,7 +288,7 @@ def fragile_quorum(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def memory(figures: Figures) -> Iterator[Insight]:
+def memory(figures: InsightQueries) -> Iterator[Insight]:
     used = figures.by(
         HOST, 'sum by (host_name) (system_memory_utilization_ratio{system_memory_state!~"free|available"})'
     )
@@ -304,15 +306,15 @@ def memory(figures: Figures) -> Iterator[Insight]:
             )
 
 
-def memory_growth(figures: Figures) -> Iterator[Insight]:
+def memory_growth(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if the workers' memory growth would exhaust a host's memory within half an hour.
 
     The lower slope of the last two five-minute windows is used, so one large allocation or the start-up is no trend.
     """
     growth = 'deriv(process_memory_usage_bytes{{orch_role="worker"}}[5m]{})'
     now, before = figures.by(WORKER, growth.format("")), figures.by(WORKER, growth.format(" offset 5m"))
-    settled = figures.by(WORKER, f'process_uptime_seconds{{orch_role="worker"}} > {WINDOW_S}')
-    slopes = {worker: min(slope, before.get(worker, 0.0)) for worker, slope in now.items() if worker in settled}
+    warmed_up = figures.by(WORKER, f'process_uptime_seconds{{orch_role="worker"}} > {WINDOW_S}')
+    slopes = {worker: min(slope, before.get(worker, 0.0)) for worker, slope in now.items() if worker in warmed_up}
     if not any(slope > 0 for slope in slopes.values()):
         return
     hosts = figures.hosts
@@ -338,11 +340,11 @@ def memory_growth(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def loss_not_finite(figures: Figures) -> Iterator[Insight]:
+def loss_not_finite(figures: InsightQueries) -> Iterator[Insight]:
     times, values = figures.line("orch.train.loss", WINDOW_S)
     good = np.flatnonzero(np.isfinite(values))
     first = int(good[-1]) + 1 if len(good) else 0
-    if first == len(values) or figures.now_s - float(times[first]) < LASTING_S:
+    if first == len(values) or figures.now_s - float(times[first]) < NON_FINITE_S:
         return
     before = float(values[first - 1]) if first else float("nan")
     yield Insight(
@@ -357,7 +359,7 @@ def loss_not_finite(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def gradient_spike(figures: Figures) -> Iterator[Insight]:
+def gradient_spike(figures: InsightQueries) -> Iterator[Insight]:
     _, values = figures.line("orch.train.logged", WINDOW_S, lambda labels: bool(_GRADIENT.search(labels["orch_name"])))
     values = values[np.isfinite(values)]
     if len(values) < 20:
@@ -382,7 +384,7 @@ def gradient_spike(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def loss_plateau(figures: Figures) -> Iterator[Insight]:
+def loss_plateau(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if the mean loss of the last half hour is not significantly lower than in the half hour before."""
     times, values = figures.line("orch.train.loss", 6 * WINDOW_S)
     if len(values) < PLATEAU_POINTS or times[-1] - times[0] < PLATEAU_S or not np.isfinite(values).all():
@@ -406,14 +408,16 @@ def loss_plateau(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def uneven_shards(figures: Figures) -> Iterator[Insight]:
+def uneven_shards(figures: InsightQueries) -> Iterator[Insight]:
     if figures.has_new_view:
         return  # a worker was absent for part of the window
     rates = figures.by(WORKER, "sum by (orch_worker) (rate(orch_train_samples_total[1m]))")
     passes = figures.by(WORKER, "orch_pass_duration_seconds")
     points = figures.by(WORKER, "count_over_time(orch_train_samples_total[1m])")
     rates = {worker: rate for worker, rate in rates.items() if worker in passes}  # the others are gone
-    if rates and min(points[worker] for worker in rates) < WHOLE * max(points[worker] for worker in rates):
+    if rates and min(points[worker] for worker in rates) < MIN_POINTS_FRACTION * max(
+        points[worker] for worker in rates
+    ):
         return  # a worker has just joined
     if len(rates) < 2 or (mean := float(np.mean([*rates.values()]))) <= 0:
         return
@@ -434,7 +438,7 @@ def uneven_shards(figures: Figures) -> Iterator[Insight]:
     )
 
 
-def clock_skew(figures: Figures) -> Iterator[Insight]:
+def clock_skew(figures: InsightQueries) -> Iterator[Insight]:
     offsets = clock_offsets(figures)
     if not offsets:
         return
@@ -452,7 +456,7 @@ def clock_skew(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def clock_offsets(figures: Figures) -> dict[str, float]:
+def clock_offsets(figures: InsightQueries) -> dict[str, float]:
     """Estimate how many seconds each host's clock is ahead of the other hosts' clocks; {} for a single host.
 
     All members finish a step's last exchange at the same moment, so their timestamps differ by the clock skew.
@@ -465,20 +469,20 @@ def clock_offsets(figures: Figures) -> dict[str, float]:
         if phase.worker in hosts:
             ends[phase.step][hosts[phase.worker]].append(phase.end_s)
     offsets: defaultdict[str, list[float]] = defaultdict(list)
-    for of_step in ends.values():
-        middles = {host: statistics.median(found) for host, found in of_step.items()}
-        for host, of_others in _medians_of_others(middles).items():
-            offsets[host].append(middles[host] - of_others)
+    for step_ends in ends.values():
+        medians = {host: statistics.median(found) for host, found in step_ends.items()}
+        for host, others_median in _medians_of_others(medians).items():
+            offsets[host].append(medians[host] - others_median)
     return {host: float(np.median(found)) for host, found in offsets.items() if len(found) >= 10}
 
 
-def keep_clock_offsets(store: Store, figures: Figures) -> None:
+def record_clock_offsets(store: Store, figures: InsightQueries) -> None:
     """Store the hosts' estimated clock offsets as the metric `orch.clock.offset`, for rules and charts."""
     for host, offset_s in clock_offsets(figures).items():
         store.set("orch.clock.offset", figures.now_s, offset_s, ((HOST, host),), "s")
 
 
-def telemetry_drops(figures: Figures) -> Iterator[Insight]:
+def telemetry_drops(figures: InsightQueries) -> Iterator[Insight]:
     dropped = figures.by("instance", "sum by (instance) (increase(orch_telemetry_dropped_total[10m])) > 0")
     if sum(dropped.values()) > DROPPED:
         worst = max(dropped, key=lambda name: dropped[name])
@@ -494,7 +498,7 @@ def telemetry_drops(figures: Figures) -> Iterator[Insight]:
         )
 
 
-def oversubscribed(figures: Figures) -> Iterator[Insight]:
+def oversubscribed(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if a saturated host has more workers than cores.
 
     The workers themselves must use the cores. Workers that wait for a device or for other programs do not count.
@@ -532,7 +536,7 @@ _ADVICE: Final[Mapping[str, str]] = {
 }
 
 
-def slow_recovery(figures: Figures) -> Iterator[Insight]:
+def slow_recovery(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if recoveries are slow, not counting the unavoidable recomputation of the interrupted step."""
     recoveries = [statistics.median(each) for each in _recoveries(figures, 6 * WINDOW_S)]
     if len(recoveries) < RECOVERIES:
@@ -545,32 +549,32 @@ def slow_recovery(figures: Figures) -> Iterator[Insight]:
     for span in figures.spans(6 * WINDOW_S, *_ADVICE):
         parts[span.name] += span.end_s - span.start_s
     longest = max(parts, key=lambda name: parts[name]) if parts else "detect"
-    of_it = parts[longest] / sum(parts.values()) if parts else 0.0
+    longest_share = parts[longest] / sum(parts.values()) if parts else 0.0
     yield Insight(
         "slow-recovery",
         longest,
         "warning",
         "Recoveries take long",
         f"{_time(usual)} (median of {len(recoveries)} in an hour, which is {share:.1%} of the time);"
-        f" {of_it:.0%} of it is {longest}",
-        f"up to {_time(usual * of_it)} per failure",
+        f" {longest_share:.0%} of it is {longest}",
+        f"up to {_time(usual * longest_share)} per failure",
         _ADVICE[longest],
-        {"median_s": usual, "share": of_it, "recoveries": len(recoveries)},
+        {"median_s": usual, "share": longest_share, "recoveries": len(recoveries)},
     )
 
 
-def _recoveries(figures: Figures, last_s: float) -> list[list[float]]:
+def _recoveries(figures: InsightQueries, last_s: float) -> list[list[float]]:
     """Return, for each recovery of the last `last_s` seconds, its durations on the workers that have reported it."""
-    lasted: defaultdict[str, list[float]] = defaultdict(list)
+    durations: defaultdict[str, list[float]] = defaultdict(list)
     for span in figures.spans(last_s, "recovery"):
-        lasted[span.trace].append(span.end_s - span.start_s)
-    return [*lasted.values()]
+        durations[span.trace].append(span.end_s - span.start_s)
+    return [*durations.values()]
 
 
 _SLOW_COMMIT = "histogram_quantile(0.9, sum by (le) (increase(orch_raft_commit_duration_seconds_bucket[10m])))"
 _COMMITS = "sum(increase(orch_raft_commit_duration_seconds_count[10m]))"
 _GRADIENT = re.compile("grad.*norm", re.IGNORECASE)
-INSIGHTS: Final[tuple[Callable[[Figures], Iterable[Insight]], ...]] = (
+INSIGHTS: Final[tuple[Callable[[InsightQueries], Iterable[Insight]], ...]] = (
     loss_not_finite,
     memory,
     memory_growth,
@@ -593,7 +597,7 @@ INSIGHTS: Final[tuple[Callable[[Figures], Iterable[Insight]], ...]] = (
 )
 
 
-def compute(figures: Figures) -> list[Insight]:
+def compute(figures: InsightQueries) -> list[Insight]:
     """Return all insights that currently apply, the most severe first."""
     found = [insight for function in INSIGHTS for insight in function(figures)]
     return sorted(found, key=lambda insight: SEVERITIES[insight.severity])

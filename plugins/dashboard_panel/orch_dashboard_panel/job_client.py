@@ -22,9 +22,9 @@ from orch_core.network.hosts import own_address
 DESCRIPTION, SUMMARY = "job.json", "summary.json"
 FINAL: Final = frozenset({"finished", "stopped", "failed", "interrupted"})
 UNKNOWN = "unknown"  # no status has been received yet
-AGAIN_S = 5.0  # delay before restarting a watch that has exited
+RETRY_S = 5.0  # delay before restarting a watch that has exited
 RESULT_PAUSES_S = (0, 1, 2, 4, 8, 16, 32)  # the coordinators report the job's end before its agent writes the summary
-ORDER_S = 20.0
+COMMAND_TIMEOUT_S = 20.0
 LAST_STATUS_S = 10.0
 LINE_LIMIT = 4 * 1024 * 1024  # bytes of one status
 _ORCH: Final = (sys.executable, "-P", "-m", "orch_core.cli.main")
@@ -83,7 +83,7 @@ class Job:
         return str((status.get("failure") or {}).get("message") or status.get("message") or "see orch status")
 
     @property
-    def is_end_new(self) -> bool:
+    def has_ended_since_start(self) -> bool:
         """Whether the job, which is over, has ended since this dashboard started."""
         return (self._was_running or self._is_confirmed) and not self._had_summary
 
@@ -114,24 +114,24 @@ class Job:
     @property
     def resumed_s(self) -> float:
         """The Unix time before which ids of workers and numbers of views belong to earlier runs, or 0."""
-        return self.started_s if self.continued else 0.0
+        return self.started_s if self.earlier_runs else 0.0
 
     @property
-    def continued(self) -> list[Path]:
+    def earlier_runs(self) -> list[Path]:
         """The folders of the earlier runs that this job resumed, newest first."""
         return [Path(run) for run in self.status.get("continues", ())]
 
-    async def ask(self) -> None:
+    async def fetch_status(self) -> None:
         """Fetch the job's status once. If that fails, the status is left unchanged.
 
         There is no timeout, because without the status a job that ended last night would be shown at today's time.
         """
         await self._read("status", "--json")
 
-    async def learn_end(self, *, may_ask: bool) -> None:
+    async def refresh_final_status(self, *, may_run_status: bool) -> None:
         """Update `status` if the job has just ended, because the dashboard is often closed before `watch` notices.
 
-        A killed agent leaves no summary. That case takes a run of `orch status`, which `may_ask` allows.
+        A killed agent leaves no summary. That case takes a run of `orch status`, which `may_run_status` allows.
         """
         if self.is_over:
             return
@@ -140,22 +140,22 @@ class Job:
             ended = {"status": summary["status"], "failure": summary.get("failure"), "summary": summary}
             self.status = {**self.status, **ended, "by": None}
         except (OSError, ValueError, LookupError, TypeError):
-            if may_ask and self._was_running and not self.stands_in:
+            if may_run_status and self._was_running and not self.stands_in:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.ask(), LAST_STATUS_S)
+                    await asyncio.wait_for(self.fetch_status(), LAST_STATUS_S)
 
     async def watch(self) -> None:
         """Keep `status` up to date until it has the job's result, or the task is cancelled."""
         while not self.is_over:
             await self._read("status", "--json", "--watch")
             if not self.is_over:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
         for pause_s in RESULT_PAUSES_S:
             if not (self.has_result or self.stands_in):
                 await asyncio.sleep(pause_s)
-                await self.ask()
+                await self.fetch_status()
 
-    async def order(self, *words: str, timeout_s: float = ORDER_S) -> str:
+    async def run_command(self, *words: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
         """Run an `orch` subcommand such as `drain w1` on this job and return its output.
 
         Raises JobError if the command fails or times out.

@@ -17,7 +17,7 @@ _NOT_ATTRIBUTES: Final = frozenset({"at", "kind", "text", "number"})
 _SEVERITIES: Final = {"WARN": "warning", "ERROR": "error"}
 
 
-def detailed(history: Mapping[str, Any], spans: Sequence[Span]) -> dict[str, Any]:
+def with_span_details(history: Mapping[str, Any], spans: Sequence[Span]) -> dict[str, Any]:
     """Return the job's history with timings from `spans` added to its incidents and checkpoints.
 
     Each incident gets the key `recovery`, and each checkpoint the key `cost`. The value is None if no span matches.

@@ -78,7 +78,7 @@ def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
     for matcher in (one for one in matchers if one.label == NAME and one.operator == "="):
         series = [one for one in series if matcher.value in (one.name, one.prometheus)]
         if not series:
-            return "" if _may_come(store, matcher.value) else _no_metric(store, matcher.value)
+            return "" if _is_not_yet_sent(store, matcher.value) else _no_metric(store, matcher.value)
     for matcher in (one for one in matchers if one.label != NAME and one.operator == "=" and one.value):
         values = {value for one in series for label, value in one.labels if label == matcher.label}
         if not values:
@@ -89,7 +89,7 @@ def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
     return "no series fits all of this selector"
 
 
-def _may_come(store: Store, name: str) -> bool:
+def _is_not_yet_sent(store: Store, name: str) -> bool:
     missing = SENT.keys() - {metric.name for metric in store.metrics()}
     return any(name == sent or name.startswith(f"{plain(sent)}_") for sent in missing)
 
@@ -100,7 +100,7 @@ def _no_metric(store: Store, name: str) -> str:
 
 
 def _hint(wrong: str, known: Collection[str]) -> str:
-    return _nearest(wrong, known) or (f"there are {_some(known)}" if known else "there are none yet")
+    return _nearest(wrong, known) or (f"there are {_abbreviated_list(known)}" if known else "there are none yet")
 
 
 def _nearest(wrong: str, known: Collection[str]) -> str:
@@ -109,6 +109,6 @@ def _nearest(wrong: str, known: Collection[str]) -> str:
     return f"did you mean {near[0]!r}?" if near else ""
 
 
-def _some(known: Iterable[str]) -> str:
+def _abbreviated_list(known: Iterable[str]) -> str:
     names = sorted(known)
     return ", ".join(names[:SHOWN]) + (" and others" if len(names) > SHOWN else "")

@@ -53,7 +53,7 @@ class Summaries:
         self._labels: dict[Series, Mapping[str, str]] = {}
         # each series' newest timestamp, and its rate at that time
         self._rates: dict[Series, tuple[float, float | None]] = {}
-        self.of_hosts: dict[str, dict[str, float]] = {}  # host -> metric -> the highest current value there
+        self.metrics_by_host: dict[str, dict[str, float]] = {}  # host -> metric -> the highest current value there
         self.highest: dict[str, str] = {}  # metric -> the worker or host that has its highest current value
 
     def record(self, now_s: float, members: int) -> None:
@@ -63,7 +63,7 @@ class Summaries:
         """
         if self._evictions != self._store.evictions:
             self._evictions, self._labels, self._rates = self._store.evictions, {}, {}
-        of_hosts: defaultdict[str, dict[str, float]] = defaultdict(dict)
+        metrics_by_host: defaultdict[str, dict[str, float]] = defaultdict(dict)
         for name, rule in RULES.items():
             groups: defaultdict[str, list[float]] = defaultdict(list)
             top = -float("inf")
@@ -71,7 +71,7 @@ class Summaries:
                 groups[labels.get(rule.by, "")].append(value)
                 host = labels.get("host_name", "")
                 if not (rule.by or rule.is_rate):
-                    of_hosts[host][name] = max(value, of_hosts[host].get(name, value))
+                    metrics_by_host[host][name] = max(value, metrics_by_host[host].get(name, value))
                 if value > top:
                     top, self.highest[name] = value, labels.get("orch_worker") or host
             for group, values in groups.items():
@@ -80,7 +80,7 @@ class Summaries:
                 group_labels: Labels = ((rule.by, group),) if group else ()
                 for stat, value in _statistics(sorted(values), rule).items():
                     self._store.set(PREFIX + name, now_s, value, (*group_labels, ("stat", stat)))
-        self.of_hosts = dict(of_hosts)
+        self.metrics_by_host = dict(metrics_by_host)
 
     def _current(self, name: str, rule: Rule, now_s: float) -> Iterator[tuple[Mapping[str, str], float]]:
         for series in self._store.named(name):

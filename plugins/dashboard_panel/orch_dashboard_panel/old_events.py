@@ -10,7 +10,7 @@ from orch_dashboard_panel.store import Event, Value
 _VIEW: Final = re.compile(r"view (\d+)(?:: ([^(]+)| has (\d+) members) \((.*)\)", re.DOTALL)
 
 
-def upgraded(event: Event) -> Event:
+def upgrade_event(event: Event) -> Event:
     """Return `event` with the attributes that its text implies, if it is an old one."""
     is_old = event.name == EventKind.VIEW.log_name and "orch.workers" not in event.attributes
     if not is_old or (found := _VIEW.fullmatch(event.text)) is None:

@@ -94,7 +94,7 @@ class _RecentKeys:
         return True
 
 
-class Intake:
+class OtlpIngester:
     """A converter that adds the contents of OTLP metric, trace and log requests to a store."""
 
     def __init__(self, store: Store) -> None:

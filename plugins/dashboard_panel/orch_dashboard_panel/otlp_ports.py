@@ -12,40 +12,41 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.hosts import to_listen_on
 from orch_dashboard_panel.access_control import is_loopback, page_token
 from orch_dashboard_panel.job_client import Job
-from orch_dashboard_panel.otlp import Intake
+from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.receiver import serve_grpc
 
 
 class OtlpPorts:
     """The OTLP/gRPC receivers of one dashboard.
 
-    `here` is the URL for local processes and `hosts` the URL for other hosts. Each is "" if that port is not open.
+    `local_url` is the URL for local processes and `remote_url` the URL for other hosts.
+    Each is "" if that port is not open.
     """
 
-    def __init__(self, intake: Intake, job: Job) -> None:
+    def __init__(self, intake: OtlpIngester, job: Job) -> None:
         self._intake, self._job = intake, job
         self._opened: list[grpc.aio.Server] = []
-        self.here = self.hosts = ""
+        self.local_url = self.remote_url = ""
 
-    async def open(self, host: str, here: str, hosts: str) -> None:
+    async def open(self, host: str, local_url: str, remote_url: str) -> None:
         """Start the OTLP receiver for local processes, and a second receiver if the job runs on other hosts too.
 
         Args:
             host: The address on which to listen for local processes.
-            here: The previous dashboard's URL for local processes, or "". Its port is reused if free, because the job's
-                processes still send to it.
-            hosts: The previous dashboard's URL for other hosts, reused in the same way.
+            local_url: The previous dashboard's URL for local processes, or "". Its port is reused if free, because
+                the job's processes still send to it.
+            remote_url: The previous dashboard's URL for other hosts, reused in the same way.
 
         Raises:
             ConfigurationError: No port can be opened.
         """
         job = self._job
         tokens = () if is_loopback(host) and not job.stands_in else (page_token(job.token), job.token)
-        self.here = f"http://{joined(host, await self._open(host, here, tokens))}"
+        self.local_url = f"http://{joined(host, await self._open(host, local_url, tokens))}"
         if not job.host or job.is_over:
             return
         bound = to_listen_on(job.host)
-        self.hosts = f"https://{joined(job.host, await self._open(bound, hosts, (), job.token))}"
+        self.remote_url = f"https://{joined(job.host, await self._open(bound, remote_url, (), job.token))}"
 
     async def close(self) -> None:
         for server in self._opened:

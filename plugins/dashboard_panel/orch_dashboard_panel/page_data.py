@@ -25,7 +25,7 @@ from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.alerts import rule_health
 from orch_dashboard_panel.api.job import describe_views
 from orch_dashboard_panel.api.spans_and_events import stored_phases
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.promql import QueryError, evaluate, parse
 from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Span, Store
@@ -39,14 +39,14 @@ Points = tuple[dict[str, str], Floats, Floats]  # labels, times, values
 logger = logging.getLogger(__name__)
 
 
-async def serve(board: Board, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def serve(board: DashboardState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Respond to the requests of one connection."""
     with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):  # the pages' process has ended
         writer.write(pickle.dumps([await result(board, *request) for request in json.loads(await reader.read())]))
         await writer.drain()
 
 
-async def result(board: Board, kind: str, *arguments: Any) -> Any:
+async def result(board: DashboardState, kind: str, *arguments: Any) -> Any:
     """Return the result of one request, or a ValueError with the reason why there is none."""
     try:
         found = KINDS[kind](board, *arguments)
@@ -57,7 +57,7 @@ async def result(board: Board, kind: str, *arguments: Any) -> Any:
         return ValueError(str(error))
 
 
-def _series(board: Board, name: str, period_s: float) -> list[Points]:
+def _series(board: DashboardState, name: str, period_s: float) -> list[Points]:
     found, start_s = [], board.now_s - period_s
     for series in [one for one in board.store.named(name) if one.ring.newest_s >= start_s][-SERIES_LIMIT:]:
         times, values = board.store.points(series, start_s, np.inf)
@@ -70,7 +70,7 @@ def _series(board: Board, name: str, period_s: float) -> list[Points]:
     return found
 
 
-def _query(board: Board, query: str, period_s: float) -> list[Points]:
+def _query(board: DashboardState, query: str, period_s: float) -> list[Points]:
     runs = (board.job.status.get("history") or {}).get("runs")
     period_s = min(period_s, max(60, board.now_s - (runs[0]["started_at"] if runs else board.job.started_s)))
     times = board.now_s - np.arange(0, period_s, max(0.5, period_s / QUERY_POINTS))[::-1]
@@ -78,7 +78,7 @@ def _query(board: Board, query: str, period_s: float) -> list[Points]:
     return [({"__name__": row.name, **dict(row.labels)}, times[row.present], row.values[row.present]) for row in rows]
 
 
-def _events(board: Board, name: str) -> list[dict[str, Any]]:
+def _events(board: DashboardState, name: str) -> list[dict[str, Any]]:
     """Return the newest events called `name`, or else all but the checkpoints, which the history lists."""
     found = (
         e for e in reversed(board.events()) if (e.name == name if name else e.name != EventKind.CHECKPOINT.log_name)
@@ -89,29 +89,29 @@ def _events(board: Board, name: str) -> list[dict[str, Any]]:
     ]
 
 
-def _spans(board: Board) -> list[Span]:
+def _spans(board: DashboardState) -> list[Span]:
     with board.store.lock:
         return [*board.store.spans]
 
 
-async def _replay(board: Board, start_s: float, end_s: float) -> tuple[Floats, dict[int, str]]:
+async def _replay(board: DashboardState, start_s: float, end_s: float) -> tuple[Floats, dict[int, str]]:
     excerpt = Store()
     excerpt.restore_phases(await stored_phases(board, start_s, end_s))
     return excerpt.phase_columns(start_s, end_s, PHASES_LIMIT)
 
 
-def _rules(board: Board) -> dict[str, Any]:
+def _rules(board: DashboardState) -> dict[str, Any]:
     groups = board.alerts.rules.groups
     rules = [describe_rule(rule) | rule_health(board, one.name, rule.name) for one in groups for rule in one.rules]
     return {"rules": rules, "file": str(board.rulebook.path), "error": board.rulebook.error}
 
 
-def _catalogue(board: Board) -> list[dict[str, Any]]:
+def _catalogue(board: DashboardState) -> list[dict[str, Any]]:
     return [asdict(one) | {"prometheus": one.prometheus, "series": n} for one, n in board.store.metrics().items()]
 
 
-def _run_folder(board: Board, runs_ago: int) -> Path:
-    return [board.job.folder, *board.job.continued][runs_ago]
+def _run_folder(board: DashboardState, runs_ago: int) -> Path:
+    return [board.job.folder, *board.job.earlier_runs][runs_ago]
 
 
 KINDS: Final[Mapping[str, Callable[..., Any]]] = {
@@ -125,18 +125,18 @@ KINDS: Final[Mapping[str, Callable[..., Any]]] = {
     "catalogue": lambda board: asyncio.to_thread(_catalogue, board),
     "events": _events,
     "views": describe_views,
-    "hosts": Board.describe_hosts,
-    "reach": lambda board: orjson.loads(orjson.dumps(board.describe_reach())),  # as in the REST API
+    "hosts": DashboardState.describe_hosts,
+    "reach": lambda board: orjson.loads(orjson.dumps(board.describe_connectivity())),  # as in the REST API
     "phases": lambda board: board.store.phase_columns(
         max(board.job.resumed_s, board.now_s - PHASES_S), np.inf, PHASES_LIMIT
     ),
     "replay": _replay,
     "recoveries": lambda board: [span for span in _spans(board) if span.name == "recovery"][-RECOVERIES_LIMIT:],
     "trace": lambda board, trace: [span for span in _spans(board) if span.trace == trace],
-    "details": lambda board: job_history.detailed(board.job.status.get("history") or {}, _spans(board)),
+    "details": lambda board: job_history.with_span_details(board.job.status.get("history") or {}, _spans(board)),
     "alerts": lambda board: [board.describe(alert) for alert in board.alerts.active],
     "alert_history": lambda board: board.alert_history()[:EVENTS_LIMIT],
     "rules": _rules,
     "silences": lambda board: [silence.to_json() for silence in board.alerts.silences.values()],
-    "insights": Board.describe_insights,
+    "insights": DashboardState.describe_insights,
 }

@@ -13,7 +13,7 @@ from typing import Final
 
 LOG: Final = "runs.log"
 DATA_SOCKET: Final = "data"  # the parent's, beside the socket of the child
-LOOK_S = 0.02
+POLL_S = 0.02
 # Like `-m`, but without garbage collection, which would take a third of the imports' time. The server turns it on.
 MAIN: Final = "import gc, runpy; gc.disable(); runpy.run_module('orch_dashboard_panel.pages', run_name='__main__')"
 
@@ -42,7 +42,7 @@ class PagesProcess:
         while not self.socket.exists():
             if self.has_exited():
                 raise OSError("its server has not started")
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     def has_exited(self) -> bool:
         return self._child.poll() is not None

@@ -22,10 +22,10 @@ from websockets.typing import Subprotocol
 
 from orch_dashboard_panel import freed_memory, page_data
 from orch_dashboard_panel.access_control import IS_OWNER
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PagesProcess
 
-ANSWER_S = 120.0  # enough to import Panel and read all jobs on a busy machine
+RESPONSE_TIMEOUT_S = 120.0  # enough to import Panel and read all jobs on a busy machine
 HEADERS: Final = {
     "Cache-Control": "no-store",  # the page names a session
     "Content-Security-Policy": "default-src 'self'; connect-src 'self' blob:;"
@@ -39,7 +39,7 @@ HEADERS: Final = {
 class PagesProxy:
     """The pages that show `board`, and their static files. `process` is their server, if that has been started."""
 
-    def __init__(self, board: Board, process: PagesProcess | None = None) -> None:
+    def __init__(self, board: DashboardState, process: PagesProcess | None = None) -> None:
         self._board, self._folder, self._process = board, board.job.folder, process
         self._data: asyncio.Server | None = None
         self._starting = asyncio.Lock()
@@ -78,7 +78,7 @@ class PagesProxy:
         target = f"{_app(request)}?{quote(request.scope['query_string'], safe='%&=+')}"
         self.visitors += 1
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(await self._started())
                 with contextlib.closing(writer):
                     writer.write(f"GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())

@@ -24,7 +24,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from orch_core.network import calls
-from orch_dashboard_panel.otlp import Intake, Rejected
+from orch_dashboard_panel.otlp import OtlpIngester, Rejected
 
 REQUEST_LIMIT = 16 * 1024 * 1024  # bytes after decompression
 PROTOBUF = "application/x-protobuf"
@@ -67,7 +67,7 @@ class TooLarge(Exception):
         super().__init__(f"a request may have {REQUEST_LIMIT} bytes: export more often, or in smaller batches")
 
 
-def take(intake: Intake, signal: Signal, body: bytes) -> bytes:
+def ingest(intake: OtlpIngester, signal: Signal, body: bytes) -> bytes:
     """Parse an OTLP request, add its data to the store, and return the serialized response. Raises Malformed."""
     request = signal.request()
     try:
@@ -83,7 +83,7 @@ def take(intake: Intake, signal: Signal, body: bytes) -> bytes:
 
 
 async def serve_grpc(
-    intake: Intake, address: str, tokens: Sequence[str] = (), *, tls_token: str = "", host: str = ""
+    intake: OtlpIngester, address: str, tokens: Sequence[str] = (), *, tls_token: str = "", host: str = ""
 ) -> tuple[grpc.aio.Server, int]:
     """Start an OTLP/gRPC server, and return it with its port. Raises ConfigurationError if the port is in use.
 
@@ -100,12 +100,12 @@ async def serve_grpc(
     )
 
 
-def _service(intake: Intake, signal: Signal, tokens: Sequence[str]) -> Any:
+def _service(intake: OtlpIngester, signal: Signal, tokens: Sequence[str]) -> Any:
     async def export(body: bytes, context: Any) -> bytes:
         if tokens and not any(_has_token(dict(context.invocation_metadata()), token) for token in tokens):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the page's token as authorization: Bearer")
         try:
-            return take(intake, signal, body)
+            return ingest(intake, signal, body)
         except Malformed as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
             raise
@@ -120,19 +120,19 @@ def _has_token(metadata: Mapping[str, Any], token: str) -> bool:
 # ---- HTTP
 
 
-def routes(intake: Intake) -> list[Route]:
+def routes(intake: OtlpIngester) -> list[Route]:
     """Return the OTLP/HTTP routes: POST /v1/metrics, /v1/traces and /v1/logs. `Guard` does the access control."""
     return [Route(f"/v1/{signal.name}", _post(intake, signal), methods=["POST"]) for signal in SIGNALS]
 
 
-def _post(intake: Intake, signal: Signal) -> Callable[[Request], Any]:
+def _post(intake: OtlpIngester, signal: Signal) -> Callable[[Request], Any]:
     async def post(request: Request) -> Response:
         kind = kind_of(request.headers)
         if kind != PROTOBUF:
             return refusal(415, f"send {PROTOBUF} (OTEL_EXPORTER_OTLP_PROTOCOL=http/protobuf)", kind)
         try:
             body = decompress(await _body(request), request.headers.get("content-encoding", "identity"))
-            return Response(take(intake, signal, body), media_type=PROTOBUF)
+            return Response(ingest(intake, signal, body), media_type=PROTOBUF)
         except TooLarge as error:
             return refusal(413, str(error), kind)
         except Malformed as error:

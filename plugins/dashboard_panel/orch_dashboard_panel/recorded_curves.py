@@ -17,7 +17,7 @@ from orch_dashboard_panel.store import Logged, Series, Store
 from orch_jobs.curve_table import Table
 from orch_jobs.job import read_curves
 
-APART_S = 0.25  # between two raw points that enter the store
+MIN_SPACING_S = 0.25  # between two raw points that enter the store
 GAP_S = 4.0  # agents export every 3 s
 EXPORTED_S = 1.0  # a point of telemetry this soon after a step has that step's value, or a newer one
 NAMES_LIMIT = 64  # as in telemetry
@@ -83,9 +83,11 @@ def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float)
 
 def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
     """Return the times and values of `curve` at the store's resolution for their age, and that resolution."""
-    curve = curve[curve.time >= now_s - TIERS[-1].kept_s]
+    curve = curve[curve.time >= now_s - TIERS[-1].retention_s]
     curve = curve[curve.time.argsort(kind="stable")]
-    width_s = np.select([curve.time >= now_s - t.kept_s for t in TIERS], [t.width_s or APART_S for t in TIERS])
+    width_s = np.select(
+        [curve.time >= now_s - t.retention_s for t in TIERS], [t.width_s or MIN_SPACING_S for t in TIERS]
+    )
     is_last = np.diff(curve.time // width_s, append=np.inf) != 0
     return np.array((curve.time[is_last], curve.value[is_last])), width_s[is_last]
 
@@ -94,7 +96,7 @@ def _insert(series: Series, points: Floats, now_s: float) -> None:
     """Add `points` to each resolution that will not get them by downsampling. Hold the store's lock."""
     series.ring.restore(RAW, points)
     for tier in WINDOWS:
-        old = points[:, points[0] < max(series.sealed.get(tier, -np.inf), now_s - RAW.kept_s)]
+        old = points[:, points[0] < max(series.sealed.get(tier, -np.inf), now_s - RAW.retention_s)]
         if old.size:
             series.ring.restore(tier, windows_of(old, tier.width_s))
-    series.ring.forget(now_s)  # an expired point would hide the coarser ones after it
+    series.ring.expire(now_s)  # an expired point would hide the coarser ones after it

@@ -19,8 +19,8 @@ import numpy as np
 
 from orch_dashboard_panel import alerts
 from orch_dashboard_panel.alerts import Alert, Alerts, State
-from orch_dashboard_panel.insight_queries import Figures
-from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
+from orch_dashboard_panel.insight_queries import InsightQueries
+from orch_dashboard_panel.insights import Insight, compute, record_clock_offsets
 from orch_dashboard_panel.promql import Expression, Row, evaluate
 from orch_dashboard_panel.rules import RecordingRule, RuleError, RuleFile, check_file, default_rules
 from orch_dashboard_panel.sqlite_storage import FILE, History, HistoryError
@@ -54,14 +54,16 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Finding]:
     ends = [recorded.points(series, -np.inf, np.inf)[0][[0, -1]] for series in recorded.series.values()]
     began_s, ended_s = float(np.min(ends)), float(np.max(ends))
     has_records = any(isinstance(rule, RecordingRule) for rule in rules.rules)  # other rules read their output at once
-    evaluator = Alerts(recorded, rules, alerts.ask if has_records else _BatchedQueries(began_s, tick_s).ask)
+    evaluator = Alerts(
+        recorded, rules, alerts.instant_query if has_records else _BatchedQueries(began_s, tick_s).instant_query
+    )
     findings, advice, ongoing = list[Finding](), dict[str, Finding](), dict[str, Finding]()
     for at_s in range(0, int(ended_s - began_s) + 1, INSIGHTS_S):
-        keep_clock_offsets(recorded, Figures(recorded, began_s + at_s))
+        record_clock_offsets(recorded, InsightQueries(recorded, began_s + at_s))
     for at_s in range(0, int(ended_s - began_s) + 1, tick_s):
         evaluator.evaluate(began_s + at_s)
         if at_s % INSIGHTS_S == 0:
-            advice = {one.id: _insight_finding(one) for one in compute(Figures(recorded, began_s + at_s))}
+            advice = {one.id: _insight_finding(one) for one in compute(InsightQueries(recorded, began_s + at_s))}
         current = {one.id: _alert_finding(one) for one in evaluator.active if one.state is State.FIRING} | advice
         for key, one in current.items():
             if key in ongoing:
@@ -81,7 +83,7 @@ class _BatchedQueries:
         self._began_s, self._tick_s = began_s, tick_s
         self._batches: dict[tuple[int, int], Sequence[Row]] = {}
 
-    def ask(self, expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
+    def instant_query(self, expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
         part, tick = divmod(round((at_s - self._began_s) / self._tick_s), BATCH_TICKS)
         key = (id(expression), part)
         if key not in self._batches:

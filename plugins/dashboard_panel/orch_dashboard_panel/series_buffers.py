@@ -20,7 +20,7 @@ TIME, LAST, MINIMUM, MAXIMUM, MEAN, COUNT = range(6)  # the rows of a window; ra
 
 @dataclass(frozen=True, slots=True)
 class Tier:
-    """A storage resolution (`width_s`) and its retention time (`kept_s`).
+    """A storage resolution (`width_s`) and its retention time (`retention_s`).
 
     On disk, a series is split into chunks of `chunk_s` seconds, and the newest chunk is rewritten every `seal_s`
     seconds. So a crash loses little, and there are few chunks: an hour of 600 series loads in a second.
@@ -28,7 +28,7 @@ class Tier:
 
     name: str
     width_s: float  # 0: raw
-    kept_s: float
+    retention_s: float
     chunk_s: float
     seal_s: float
 
@@ -75,7 +75,7 @@ class Columns:
         times = self.all[TIME]
         return self.all[:, times.searchsorted(start, "left") : times.searchsorted(end, "right")]
 
-    def forget(self, before: float) -> None:
+    def expire(self, before: float) -> None:
         self._begin += int(self.all[TIME].searchsorted(before, "left"))
 
     def keep_newest(self, count: int) -> None:
@@ -157,9 +157,9 @@ class Ring:
         if raw.shape[1]:
             self.restore(tier, windows_of(raw, tier.width_s))
 
-    def forget(self, now_s: float) -> None:
+    def expire(self, now_s: float) -> None:
         for tier in TIERS:
-            self._columns(tier).forget(now_s - tier.kept_s)
+            self._columns(tier).expire(now_s - tier.retention_s)
 
     def interval_s(self) -> float:
         """Return the median interval between the last eight raw points, or 0 if there are fewer than two."""

@@ -30,7 +30,7 @@ from orch_dashboard_panel import backfill, lingering, process
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.pages_process import PagesProcess
@@ -109,11 +109,11 @@ async def serve(
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
     """
     job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
-    with _only_one(job.folder):
+    with _dashboard_lock(job.folder):
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
-            await _first(job.ask(), ended.wait(), orphaned.wait())
+            await _wait_for_either(job.fetch_status(), ended.wait(), orphaned.wait())
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
-        board = Board(job, settings.rules)
+        board = DashboardState(job, settings.rules)
         await asyncio.to_thread(board.load)
         if pages is not None:
             with contextlib.suppress(OSError):  # also a timeout: the first visit waits on, or reports the error
@@ -122,7 +122,7 @@ async def serve(
 
 
 async def serve_board(
-    board: Board,
+    board: DashboardState,
     settings: Settings,
     announce: Any,
     ended: asyncio.Event,
@@ -138,7 +138,7 @@ async def serve_board(
     pages.add_to(app)
     priority = CpuPriority(own_session())
     guarded = Guard(
-        priority.noticing(app),
+        priority.boost_on_requests(app),
         token=board.job.token,
         host=settings.host,
         url=settings.url,
@@ -160,32 +160,32 @@ async def serve_board(
         recording.push_async_callback(board.close)
         recording.push_async_callback(_cancel, tasks)
         recording.push_async_callback(otlp.close)
-        plainly = settings.insecure or is_loopback(settings.host)
-        await otlp.open(settings.host if plainly else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
+        allows_plaintext = settings.insecure or is_loopback(settings.host)
+        await otlp.open(settings.host if allows_plaintext else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
         running = asyncio.create_task(web.serve(sockets=[listening]), name="web")
         addresses = _addresses(settings, listening.getsockname()[1], otlp, board.job.token, owner_token, note)
         board.sender.page = settings.url or addresses.page
         write_atomically(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)).encode(), mode=0o600)
         announce(addresses)
-        sharing = priority.run(lambda: _waiting(board) + pages.visitors)
-        tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
-        await _first(asyncio.shield(running), ended.wait(), (orphaned or ended).wait())
-        priority.hurry()
+        priority_loop = priority.run(lambda: _waiting(board) + pages.visitors)
+        tasks.append(asyncio.create_task(priority_loop, name="share"))  # training starts now
+        await _wait_for_either(asyncio.shield(running), ended.wait(), (orphaned or ended).wait())
+        priority.boost()
         if pages.visitors and not (ended.is_set() or running.done()):
             await recording.aclose()
-            await _first(_show_result(board, pages, addresses), ended.wait())
+            await _wait_for_either(_show_result(board, pages, addresses), ended.wait())
         ended.set()
         await running
 
 
-async def _show_result(board: Board, pages: PagesProxy, addresses: Addresses) -> None:
+async def _show_result(board: DashboardState, pages: PagesProxy, addresses: Addresses) -> None:
     """Keep serving the closed `board` to the open tabs, if the job has just ended."""
     job = board.job
     board.reopen_read_only()
     tasks = [asyncio.create_task(job.watch(), name="watch"), asyncio.create_task(board.run(), name="board")]
     try:
         await asyncio.wait(tasks[:1], timeout=RESULT_S)
-        if job.is_over and job.is_end_new:
+        if job.is_over and job.has_ended_since_start:
             tasks.append(asyncio.create_task(backfill.run(board), name="backfill"))
             await lingering.linger(
                 addresses.port, lambda: pages.visitors, lambda: _addresses_in(job.folder) == addresses
@@ -195,12 +195,12 @@ async def _show_result(board: Board, pages: PagesProxy, addresses: Addresses) ->
         board.history.close()
 
 
-def _waiting(board: Board) -> int:
+def _waiting(board: DashboardState) -> int:
     """Return how many wait for the dashboard: viewers, receivers of alerts, and the user of a job that has ended."""
     return len(board.feed) + len(board.alerts.rules.receivers) + board.job.is_over
 
 
-async def _first(*awaitables: Awaitable[object]) -> None:
+async def _wait_for_either(*awaitables: Awaitable[object]) -> None:
     """Wait until one of `awaitables` is done, and cancel the others."""
     done, pending = await asyncio.wait(map(asyncio.ensure_future, awaitables), return_when=asyncio.FIRST_COMPLETED)
     await _cancel(pending)
@@ -250,7 +250,7 @@ def existing(folder: Path) -> Addresses | None:
 
 def _lock_holder(folder: Path) -> Addresses | None:
     try:
-        with _only_one(folder):
+        with _dashboard_lock(folder):
             return None
     except ServeError:
         found = _addresses_in(folder)
@@ -292,7 +292,7 @@ def _drain_stdin(loop: asyncio.AbstractEventLoop, ended: asyncio.Event) -> None:
 
 
 @contextlib.contextmanager
-def _only_one(folder: Path) -> Iterator[None]:
+def _dashboard_lock(folder: Path) -> Iterator[None]:
     """Hold the job's dashboard lock. Raises ServeError if another dashboard has it or the folder is not writable."""
     try:
         descriptor = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -338,11 +338,11 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner
         notes.append(NOT_ENCRYPTED)
     return Addresses(
         page,
-        otlp.here,
+        otlp.local_url,
         f"http://{joined(host, port)}",
         os.getpid(),
         "; ".join(filter(None, notes)),
-        otlp_hosts=otlp.hosts,
+        otlp_hosts=otlp.remote_url,
         visit=visit,
         all_jobs=urljoin(visit, f"runs?token={owner_token}") if owner_token else "",
         token=page_token(token),

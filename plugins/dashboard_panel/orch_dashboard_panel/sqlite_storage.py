@@ -20,7 +20,7 @@ import numpy as np
 import orjson
 
 from orch_dashboard_panel.metric_names import Kind, Metric
-from orch_dashboard_panel.old_events import upgraded
+from orch_dashboard_panel.old_events import upgrade_event
 from orch_dashboard_panel.series_buffers import RAW, TIERS, WINDOWS, Floats, Tier
 from orch_dashboard_panel.store import (
     EVENTS_LIMIT,
@@ -41,7 +41,7 @@ FILE = "dashboard.db"
 VERSION = 1
 SIZE_LIMIT = 512 * 1024 * 1024  # bytes
 ROWS_LIMIT = 100_000
-STEPS_AT_ONCE = 5_000  # rows read per query, during which writers are blocked
+STEPS_PER_QUERY = 5_000  # rows read per query, during which writers are blocked
 PRUNE_FRACTION = 0.1  # fraction of a table's time range to delete at once when the file is too large
 
 _TABLES = """
@@ -170,7 +170,7 @@ class History:
                 names = dict.fromkeys(name for one in taken for name in one.values)
                 self._db.executemany("insert or ignore into logged values (?)", [(name,) for name in names])
 
-    def keep(self, kind: str, bodies: Sequence[tuple[str, str]]) -> None:
+    def save_records(self, kind: str, bodies: Sequence[tuple[str, str]]) -> None:
         """Replace all stored records of `kind` (silences or alerts) with `bodies`, a list of (id, JSON) pairs."""
         with self._lock, self._transaction():
             self._db.execute("delete from kept where kind = ?", (kind,))
@@ -235,13 +235,15 @@ class History:
             [newest_s] = self._db.execute("select max(finish) from chunks where start <= ?", (now_s,)).fetchone()
             newest_s = -np.inf if newest_s is None else float(newest_s)
             for tier in TIERS:
-                self._load_tier(store, tier, newest_s - tier.kept_s - tier.chunk_s, now_s)
+                self._load_tier(store, tier, newest_s - tier.retention_s - tier.chunk_s, now_s)
             self._load_phases(store)
-            store.events.extend(upgraded(Event(**json.loads(body))) for body in self._newest("events", EVENTS_LIMIT))
+            store.events.extend(
+                upgrade_event(Event(**json.loads(body))) for body in self._newest("events", EVENTS_LIMIT)
+            )
             store.spans.extend(Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT))
         return newest_s
 
-    def kept(self, kind: str) -> list[str]:
+    def load_records(self, kind: str) -> list[str]:
         with self._lock:
             return [body for (body,) in self._db.execute("select body from kept where kind = ? order by id", (kind,))]
 
@@ -265,11 +267,11 @@ class History:
         step = -1
         while True:
             with self._lock:
-                found = self._db.execute(sql, (step, start_s, end_s, STEPS_AT_ONCE)).fetchall()
+                found = self._db.execute(sql, (step, start_s, end_s, STEPS_PER_QUERY)).fetchall()
             for step, at_s, body in found:
                 values = {name: np.nan if value is None else value for name, value in orjson.loads(body).items()}
                 yield Logged(step, at_s, values)
-            if len(found) < STEPS_AT_ONCE:
+            if len(found) < STEPS_PER_QUERY:
                 return
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:
@@ -317,7 +319,7 @@ class EarlierRuns:
             history.load(earlier := Store(), resumed_s)
             earlier.seal(resumed_s, force=True)  # a run's last minutes are saved only as raw points, which expire
             for series in earlier.series.values():
-                series.ring.forget(now_s)
+                series.ring.expire(now_s)
             store.prepend(earlier)
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:

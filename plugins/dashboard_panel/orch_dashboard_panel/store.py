@@ -295,7 +295,7 @@ class Store:
             has_high_cardinality = is_large and cardinalities[series.name] > HIGH_CARDINALITY
             with self.lock:
                 chunks += _seal(series, (RAW,) if has_high_cardinality else TIERS, until_s, force=force)
-                series.ring.forget(until_s)
+                series.ring.expire(until_s)
         self._evict(until_s)
         return chunks
 

@@ -33,7 +33,7 @@ from event_log import EventLog
 from orch_core import telemetry, telemetry_sampling
 from orch_core.contracts.exporter import ProcessResource
 from orch_dashboard_panel import receiver
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board, set_when_stdin_closes
 from orch_runtime.agent.report.journals import Journals, _Journal
@@ -61,7 +61,7 @@ GPUS = SimpleNamespace(
 class LargeJob(Job):
     """A fake `Job` that sends its telemetry to a board as serialized OTLP requests."""
 
-    def begin(self, board: Board, workers: int, began_s: float, *, sampled: bool = True) -> None:
+    def begin(self, board: DashboardState, workers: int, began_s: float, *, sampled: bool = True) -> None:
         """Record the requests of a job that began at `began_s`. Without `sampled`, all workers send everything."""
         self.board, self._began_s, self._ticks, self._random = board, began_s, 0, random.Random(7)
         self.sent_bytes, self.ingest_s = 0, 0.0  # the latter is CPU time
@@ -90,7 +90,7 @@ class LargeJob(Job):
                 request.CopyFrom(recorded)
                 (self._renew_metrics if signal == "metrics" else self._renew_spans)(request)
                 body, began = request.SerializeToString(), time.process_time()
-                receiver.take(self.board.intake, SIGNALS[signal], body)
+                receiver.ingest(self.board.intake, SIGNALS[signal], body)
                 self.sent_bytes, self.ingest_s = (
                     self.sent_bytes + len(body),
                     self.ingest_s + time.process_time() - began,
@@ -235,7 +235,7 @@ async def played(folder: Path, workers: int, seconds: float, *, sampled: bool = 
     described |= {"spec": {"name": "demo"}, "started_at": time.time() - seconds}
     (folder / "job.json").write_text(json.dumps(described))
     job = LargeJob(folder)
-    board = Board(job, clock=lambda: job.now_s if hasattr(job, "board") else time.time() - seconds)
+    board = DashboardState(job, clock=lambda: job.now_s if hasattr(job, "board") else time.time() - seconds)
     job.begin(board, workers, time.time() - seconds, sampled=sampled)
     for tick in range(round(seconds / TICK_S)):
         job.tick()

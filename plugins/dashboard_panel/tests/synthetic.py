@@ -22,7 +22,7 @@ from typing import Any
 
 from event_log import EventLog
 from orch_core.contracts import codec
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board, set_when_stdin_closes
@@ -216,9 +216,11 @@ class SyntheticJob(Job):
             dawdles = random.Random(f"{worker}{step}").random() < 0.02
             together = end - PHASES["sync"] - PHASES["optimizer"]  # when the gradient exchange starts
             for name in ("data", "forward", "backward"):
-                lasted = PHASES[name] * slow * (1.2 if dawdles else 1.0) * (0.97 + 0.06 * self._random.random())
-                phases.append(Phase(begin, min(begin + lasted, together), step, worker, name))
-                begin = min(begin + lasted, together)
+                format_duration = (
+                    PHASES[name] * slow * (1.2 if dawdles else 1.0) * (0.97 + 0.06 * self._random.random())
+                )
+                phases.append(Phase(begin, min(begin + format_duration, together), step, worker, name))
+                begin = min(begin + format_duration, together)
             phases.append(Phase(begin, together, step, worker, "wait"))
             phases.append(Phase(together, together + PHASES["sync"], step, worker, "sync"))
             phases.append(Phase(together + PHASES["sync"], end, step, worker, "optimizer"))
@@ -326,14 +328,14 @@ class SyntheticJob(Job):
 
     def _recovery(self, story: Story, trace: str, told: dict[str, Any], at_s: float) -> None:
         for worker in story.member_ids:
-            lasted = RECOVERY_S * (0.9 + 0.2 * self._random.random())
-            self._count_recovery(worker, at_s, lasted)
-            whole = _span(trace, "recovery", at_s, at_s + lasted, worker, told)
+            format_duration = RECOVERY_S * (0.9 + 0.2 * self._random.random())
+            self._count_recovery(worker, at_s, format_duration)
+            whole = _span(trace, "recovery", at_s, at_s + format_duration, worker, told)
             self.store.add_span(whole)
             begin = at_s
             for name, part in PARTS.items():
-                self.store.add_span(_span(trace, name, begin, begin + part * lasted, worker, told, whole.id))
-                begin += part * lasted
+                self.store.add_span(_span(trace, name, begin, begin + part * format_duration, worker, told, whole.id))
+                begin += part * format_duration
 
     def _gauge(self, name: str, unit: str, labels: Labels, at_s: float, value: float) -> None:
         self._add(Metric(name, Kind.GAUGE, unit), labels, at_s, value)
@@ -449,7 +451,7 @@ def past(root: Path, started_s: float) -> Path:
     folder = folder_of(root, started_s)
     ended_s = started_s + LASTED_S
     job = SyntheticJob(folder)
-    board = Board(job, clock=lambda: ended_s)
+    board = DashboardState(job, clock=lambda: ended_s)
     job.begin(board.store, until_s=ended_s)
     asyncio.run(board.close())
     view = {**job.status["view"], "members": [member["worker"] for member in job.status["view"]["members"]]}
@@ -478,7 +480,7 @@ def folder_of(root: Path, started_s: float | None = None) -> Path:
 
 async def _serve(root: Path, port: int, url: str, workers: int, *, with_devices: bool) -> None:
     job = SyntheticJob(folder_of(root))
-    board = Board(job)
+    board = DashboardState(job)
     job.begin(board.store, workers, with_devices=with_devices)
     ended = asyncio.Event()
     end_with_signals(ended)

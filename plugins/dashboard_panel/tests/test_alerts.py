@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from orch_dashboard_panel.alerts import Alerts, State, restored
+from orch_dashboard_panel.alerts import Alerts, State, parse_silence
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.notify import Grouping, Sender, fingerprint
 from orch_dashboard_panel.rules import RuleError, read
@@ -84,7 +84,7 @@ def _restarted(rig: Rig, downtime_s: float, rules: str = RULES) -> Rig:
     """Simulate a dashboard restart: return a new rig, `downtime_s` later, with the saved alerts restored."""
     later = Rig(rules)
     later.now_s = rig.now_s + downtime_s
-    saved_s = later.alerts.resume([body for _, body in rig.alerts.kept(rig.now_s)], later.now_s)
+    saved_s = later.alerts.resume([body for _, body in rig.alerts.serialize(rig.now_s)], later.now_s)
     later.grouping.resume(later.alerts, saved_s)
     return later
 
@@ -183,8 +183,8 @@ def test_a_silence_mutes_while_it_lasts_and_survives_as_json() -> None:
     made = rig.alerts.silence(['alertname="Hot"', "worker=~w.*"], T0, rig.now_s + 2, "me", "known")
     assert rig.alerts.muted_by(alert, rig.now_s) == f"silence {made.id}"
     assert rig.alerts.muted_by(alert, rig.now_s + 2) == ""
-    assert restored(json.dumps(made.to_json())) == made
-    rig.alerts.forget_silences(rig.now_s + 3)
+    assert parse_silence(json.dumps(made.to_json())) == made
+    rig.alerts.expire_silences(rig.now_s + 3)
     assert not rig.alerts.silences
 
 

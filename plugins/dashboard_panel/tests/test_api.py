@@ -17,7 +17,7 @@ from starlette.websockets import WebSocketDisconnect
 from orch_dashboard_panel import metric_spelling_hints
 from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_name, cookie_value, page_token
 from orch_dashboard_panel.api import create_app
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.insights import Insight
 from orch_dashboard_panel.job_client import Job, JobError
 from orch_dashboard_panel.live_feed import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LIMIT, Feed, StreamError
@@ -35,17 +35,17 @@ STREAM = "ws://localhost:8080/api/v1/stream"
 
 
 @pytest.fixture
-def board(tmp_path: Path) -> Iterator[Board]:
+def board(tmp_path: Path) -> Iterator[DashboardState]:
     described = {"job": "demo", "token": TOKEN, "spec": {"workers": 2, "name": "demo"}, "started_at": NOW - 60}
     (tmp_path / "job.json").write_text(json.dumps(described))
-    made = Board(Job(tmp_path), clock=lambda: NOW)
+    made = DashboardState(Job(tmp_path), clock=lambda: NOW)
     made.job.status = {"job": "demo", "status": "running", "step": 12, "leader": "c0", "workers": [{"id": "w0.1"}]}
     fill(made)
     yield made
     made.history.close()
 
 
-def fill(board: Board) -> None:
+def fill(board: DashboardState) -> None:
     store = board.store
     loss = Metric("orch.train.loss", Kind.GAUGE, "1", "The loss")
     for worker in ("w0", "=w1"):
@@ -68,7 +68,7 @@ def fill(board: Board) -> None:
 
 
 @pytest.fixture
-def ask(board: Board) -> Iterator[Callable[..., httpx2.Response]]:
+def ask(board: DashboardState) -> Iterator[Callable[..., httpx2.Response]]:
     app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
     with TestClient(app, base_url="http://localhost:8080", follow_redirects=False) as client:
         yield client.request
@@ -87,7 +87,7 @@ def test_the_job_is_described(ask: Ask) -> None:
     assert ask("GET", "/api/v1/views").json()["views"][0]["reason"] == "w1 died"
 
 
-def test_a_view_whose_leader_died_before_it_told_is_known_from_its_event(ask: Ask, board: Board) -> None:
+def test_a_view_whose_leader_died_before_it_told_is_known_from_its_event(ask: Ask, board: DashboardState) -> None:
     text = "view 4: w0.1, w2.1 (w1.1 was killed by signal 9 (SIGKILL))"
     board.store.add_event(Event(NOW, "orch.view", text, "info", {"orch.view": 4}))
     views = ask("GET", "/api/v1/views").json()["views"]
@@ -96,7 +96,7 @@ def test_a_view_whose_leader_died_before_it_told_is_known_from_its_event(ask: As
     assert views[0]["reason"] == "w1.1 was killed by signal 9 (SIGKILL)"
 
 
-def test_views_come_from_the_fields_of_this_runs_events(ask: Ask, board: Board) -> None:
+def test_views_come_from_the_fields_of_this_runs_events(ask: Ask, board: DashboardState) -> None:
     board.job.status["continues"] = ["previous"]
     for at_s, number in ((NOW - 100, 9), (NOW, 4)):
         fields: dict[str, Any] = {"orch.view": number, "orch.workers": "w0.1,w2.1", "orch.cause": "death"}
@@ -105,7 +105,7 @@ def test_views_come_from_the_fields_of_this_runs_events(ask: Ask, board: Board) 
     assert newest == {"number": 4, "members": ["w0.1", "w2.1"], "cause": "death", "reason": "any wording", "at_s": NOW}
 
 
-def test_an_incident_gets_only_a_recovery_of_its_own_run(ask: Ask, board: Board) -> None:
+def test_an_incident_gets_only_a_recovery_of_its_own_run(ask: Ask, board: DashboardState) -> None:
     runs = [{"number": 1, "started_at": NOW - 500}, {"number": 2, "started_at": NOW - 60}]
     board.job.status["history"] = {"runs": runs, "incidents": [{"run": run, "views": [2, 3]} for run in (1, 2)]}
     earlier, later = ask("GET", "/api/v1/history").json()["incidents"]
@@ -113,12 +113,12 @@ def test_an_incident_gets_only_a_recovery_of_its_own_run(ask: Ask, board: Board)
 
 
 @pytest.mark.parametrize(("age_s", "received_s"), [(1, None), (30, NOW - 30)])
-def test_an_old_status_has_its_time(ask: Ask, board: Board, age_s: float, received_s: float | None) -> None:
+def test_an_old_status_has_its_time(ask: Ask, board: DashboardState, age_s: float, received_s: float | None) -> None:
     board.job.status_at_s = NOW - age_s
     assert ask("GET", "/api/v1/job").json()["status"].get("received_s") == received_s
 
 
-def test_without_a_leader_no_link_is_known_to_work(ask: Ask, board: Board) -> None:
+def test_without_a_leader_no_link_is_known_to_work(ask: Ask, board: DashboardState) -> None:
     rows = [{"id": "w0.1"}, {"id": "w1.1"}]
     board.job.status |= {"stale": True, "leader": None, "workers": rows, "view": {"members": ["w0.1", "w1.1"]}}
     assert ask("GET", "/api/v1/reach").json()["unknown"] == [["w0.1", "w1.1"], ["w1.1", "w0.1"]]
@@ -171,7 +171,7 @@ def test_what_is_wrong_with_a_query_is_said_as_prometheus_says_it(
         assert said["error"]
 
 
-def test_who_sends_telemetry_and_may_not_is_told_so_in_its_own_words(board: Board) -> None:
+def test_who_sends_telemetry_and_may_not_is_told_so_in_its_own_words(board: DashboardState) -> None:
     """OTLP, "Failures": the body "MUST be a Protobuf-encoded Status message"."""
     app = Guard(create_app(board), token=TOKEN, host="10.0.0.1", names=frozenset({"localhost"}))
     with TestClient(app, base_url="http://localhost:8080") as client:
@@ -273,13 +273,13 @@ def test_catalogue_traces_events_phases_and_incidents(ask: Ask) -> None:
     assert incident["attributes"] == {"orch.view": 3}
 
 
-def test_a_stored_checkpoints_step_does_not_count_evaluations(ask: Ask, board: Board) -> None:
+def test_a_stored_checkpoints_step_does_not_count_evaluations(ask: Ask, board: DashboardState) -> None:
     about: dict[str, Any] = {"orch.checkpoint": "1a28fd39f93-step-000001300-2", "orch.step": 1351}
     board.store.add_span(Span("a", "1", "", "checkpoint", NOW, NOW + 1, about, {}))
     assert ask("GET", "/api/v1/checkpoints").json()["checkpoints"][0]["step"] == 1300
 
 
-def test_a_checkpoint_is_a_row_whoever_has_told_of_it(ask: Ask, board: Board) -> None:
+def test_a_checkpoint_is_a_row_whoever_has_told_of_it(ask: Ask, board: DashboardState) -> None:
     about: dict[str, Any] = {"orch.checkpoint": "n", "orch.step": 7}
     board.store.add_span(Span("a", "1", "2", "checkpoint", NOW, NOW + 1, {**about, "orch.reason": "disk-full"}, {}))
     board.store.add_span(Span("a", "3", "1", "copy", NOW, NOW + 0.5, {}, {}))
@@ -290,13 +290,13 @@ def test_a_checkpoint_is_a_row_whoever_has_told_of_it(ask: Ask, board: Board) ->
     assert (row["trace"], row["bytes"], row["reasons"], row["members"]) == ("b", 10, [], 1)
 
 
-def test_who_hears_whom_is_told_and_streamed(ask: Ask, board: Board) -> None:
+def test_who_hears_whom_is_told_and_streamed(ask: Ask, board: DashboardState) -> None:
     found = ask("GET", "/api/v1/reach").json()
     assert (found["leader"], found["nodes"], found["partitions"]) == ("c0", ["c0", "w0.1"], [])
     assert found["unknown"] == [["c0", "w0.1"], ["w0.1", "c0"]]
 
 
-def test_alerts_rules_and_insights(ask: Ask, board: Board) -> None:
+def test_alerts_rules_and_insights(ask: Ask, board: DashboardState) -> None:
     board.alerts.evaluate(NOW)
     board._insights = []
     assert ask("GET", "/api/v1/alerts").json()["rules_error"] == ""
@@ -306,7 +306,7 @@ def test_alerts_rules_and_insights(ask: Ask, board: Board) -> None:
     assert ask("GET", "/api/v1/insights").json() == {"insights": []}
 
 
-def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: Board) -> None:
+def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: DashboardState) -> None:
     board.alerts.replace_rules(read("groups: [{name: g, rules: [{alert: Low, expr: orch_train_loss_ratio < 5}]}]", "f"))
     board.alerts.evaluate(NOW)
     found = ask("GET", "/api/v1/alerts").json()["alerts"][0]
@@ -324,21 +324,21 @@ def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: Boar
 # ---- who may do what
 
 
-def test_actions_take_the_token_even_on_loopback(ask: Ask, board: Board) -> None:
+def test_actions_take_the_token_even_on_loopback(ask: Ask, board: DashboardState) -> None:
     body = {"matchers": ['alertname="Straggler"'], "duration_s": 60}
     assert ask("POST", "/api/v1/silences", json=body).status_code == 401
     assert ask("POST", "/api/v1/silences", json=body, headers={"authorization": "Bearer wrong"}).status_code == 401
     made = ask("POST", "/api/v1/silences", json=body, headers=BEARER)
     assert made.status_code == 201
     assert ask("GET", "/api/v1/silences").json()["silences"] == [made.json()]
-    assert [json.loads(kept)["id"] for kept in board.history.kept("silence")] == [made.json()["id"]]
+    assert [json.loads(kept)["id"] for kept in board.history.load_records("silence")] == [made.json()["id"]]
     ended = f"/api/v1/silences/{made.json()['id']}"
     assert ask("DELETE", ended).status_code == 401
     assert ask("DELETE", ended, headers=BEARER).status_code == 200
     assert ask("DELETE", ended, headers=BEARER).status_code == 404
 
 
-def test_orders_are_the_command_lines(ask: Ask, board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_orders_are_the_command_lines(ask: Ask, board: DashboardState, monkeypatch: pytest.MonkeyPatch) -> None:
     given: list[tuple[str, ...]] = []
 
     async def order(*words: str) -> str:
@@ -347,7 +347,7 @@ def test_orders_are_the_command_lines(ask: Ask, board: Board, monkeypatch: pytes
             raise JobError("scale to at most 12 workers, not to 99")
         return "w1.1 leaves"
 
-    monkeypatch.setattr(board.job, "order", order)
+    monkeypatch.setattr(board.job, "run_command", order)
     assert (
         ask("POST", "/api/v1/workers/w1/drain", json={"replace": True}, headers=BEARER).json()["said"] == "w1.1 leaves"
     )
@@ -397,7 +397,7 @@ def test_the_pages_token_opens_it_and_is_not_the_jobs(ask: Ask) -> None:
     assert "path" not in ask("GET", f"/?token={token}").headers["set-cookie"].lower(), "a proxy may have a prefix"
 
 
-def test_off_loopback_everything_takes_the_token(board: Board) -> None:
+def test_off_loopback_everything_takes_the_token(board: DashboardState) -> None:
     app = Guard(create_app(board), token=TOKEN, host="10.0.0.5")
     with TestClient(app, base_url="http://10.0.0.5:8080", follow_redirects=False) as client:
         assert client.get("/healthz").text == "ok\n"
@@ -440,7 +440,7 @@ def test_a_wrong_token_in_the_address_is_refused(ask: Ask) -> None:
 # ---- the stream
 
 
-def test_a_viewer_gets_what_it_subscribes_to(board: Board) -> None:
+def test_a_viewer_gets_what_it_subscribes_to(board: DashboardState) -> None:
     app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
     with TestClient(app, base_url="http://localhost:8080") as client:
         with client.websocket_connect(f"{STREAM}?topics=events") as socket:
@@ -468,7 +468,7 @@ def test_a_viewer_gets_what_it_subscribes_to(board: Board) -> None:
     assert len(board.feed) == 0
 
 
-def test_a_stream_of_another_site_is_refused(board: Board) -> None:
+def test_a_stream_of_another_site_is_refused(board: DashboardState) -> None:
     app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
     with TestClient(app, base_url="http://localhost:8080") as client:
         with pytest.raises(WebSocketDisconnect):
@@ -521,7 +521,7 @@ def test_viewers_and_topics_are_bounded() -> None:
         feed.subscribe(viewers[0], [f"metric:{k}" for k in range(TOPICS_LIMIT + 1)])
 
 
-def test_a_job_that_is_over_stays_at_its_last_moment(run: Callable[..., Any], board: Board) -> None:
+def test_a_job_that_is_over_stays_at_its_last_moment(run: Callable[..., Any], board: DashboardState) -> None:
     board.clock = lambda: NOW + 86_400
     board.job.status = {"status": "unknown"}
     run(board.tick())
@@ -532,7 +532,7 @@ def test_a_job_that_is_over_stays_at_its_last_moment(run: Callable[..., Any], bo
     assert board.alerts.active == []
 
 
-def test_a_bad_rule_file_is_an_event_and_a_firing_alert_is_one(run: Callable[..., Any], board: Board) -> None:
+def test_a_bad_rule_file_is_an_event_and_a_firing_alert_is_one(run: Callable[..., Any], board: DashboardState) -> None:
     board.rulebook.path.write_text("groups: [{name: g, rules: [{alert: Low, expr: orch_train_loss_ratio < 5}]}]")
     run(board.tick())
     fired = [event for event in board.store.events if event.name == "orch.alert.firing"]
@@ -547,7 +547,7 @@ def test_a_bad_rule_file_is_an_event_and_a_firing_alert_is_one(run: Callable[...
     assert np.isfinite(board.store.series["orch.dashboard.dropped", "", ()].ring.newest)
 
 
-def test_alerts_and_who_has_seen_them_survive_a_restart(board: Board, tmp_path: Path) -> None:
+def test_alerts_and_who_has_seen_them_survive_a_restart(board: DashboardState, tmp_path: Path) -> None:
     rules = read("groups: [{name: g, rules: [{alert: High, expr: orch_train_loss_ratio > 0}]}]", "f")
     board.alerts.replace_rules(rules)
     assert board.alerts.evaluate(NOW)
@@ -555,7 +555,7 @@ def test_alerts_and_who_has_seen_them_survive_a_restart(board: Board, tmp_path: 
     assert board.alerts.acknowledge(next(iter(first)), "me")
     asyncio.run(board.close())
 
-    again = Board(Job(tmp_path), clock=lambda: NOW + 10)
+    again = DashboardState(Job(tmp_path), clock=lambda: NOW + 10)
     again.alerts.replace_rules(rules)
     again.load()
     assert {alert.id: alert.labels for alert in again.alerts.active} == first

@@ -7,10 +7,10 @@ from orch_core.contracts.cluster_state import Cause as ViewCause
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Partition, Slot, View, ViewMember
 from orch_core.contracts.ids import CoordinatorId, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
-from orch_core.contracts.status import Phase, WorkerStatus
-from orch_dashboard_panel.connectivity import NetworkPartition, open_partitions, partitions, reach
+from orch_dashboard_panel.connectivity import NetworkPartition, compute_connectivity, open_partitions, partitions
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Store
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import partitions as protocol
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 
@@ -45,7 +45,7 @@ def store_with_heartbeats(**ages: float) -> Store:
 
 
 def test_all_links_are_up_if_no_process_reports_a_problem() -> None:
-    found = reach(status(worker(A), worker(B)), store_with_heartbeats(), NOW)
+    found = compute_connectivity(status(worker(A), worker(B)), store_with_heartbeats(), NOW)
     assert (found.nodes, found.cut, found.unknown) == (("c1", A, B), {}, ())
 
 
@@ -56,7 +56,7 @@ def event(at_s: float, name: str, ends: str, **more: float) -> Event:
 
 
 def test_a_one_way_failure_cuts_only_that_direction() -> None:
-    found = reach(status(worker(A, unreachable=[B]), worker(B)), store_with_heartbeats(), NOW)
+    found = compute_connectivity(status(worker(A, unreachable=[B]), worker(B)), store_with_heartbeats(), NOW)
     assert list(found.cut) == [(A, B)]
     assert found.unknown == ()
 
@@ -66,20 +66,22 @@ def test_a_partition_cuts_both_directions_unless_a_worker_reports_the_direction(
     store = store_with_heartbeats()
     store.add_event(open_pair)
     both = status(worker(A), worker(B), partitions=[{"ends": ["w0", "w1"], "since": NOW - 3}])
-    assert set(reach(both, store, NOW).cut) == {(A, B), (B, A)}
+    assert set(compute_connectivity(both, store, NOW).cut) == {(A, B), (B, A)}
     one = status(worker(A, unreachable=[B]), worker(B), partitions=both["partitions"])
-    assert set(reach(one, store, NOW).cut) == {(A, B)}
+    assert set(compute_connectivity(one, store, NOW).cut) == {(A, B)}
 
 
 def test_a_waiting_workers_unanswered_probe_cuts_one_direction_and_leaves_the_other_unknown() -> None:
-    found = reach(status(worker(A), worker(B), worker("w2.2", "ready", reached=[A])), store_with_heartbeats(), NOW)
+    found = compute_connectivity(
+        status(worker(A), worker(B), worker("w2.2", "ready", reached=[A])), store_with_heartbeats(), NOW
+    )
     assert set(found.cut) == {("w2.2", B)}
     assert (B, "w2.2") in found.unknown
     assert not {(A, "w2.2"), ("w2.2", A)} & {*found.cut, *found.unknown}
 
 
 def test_missed_heartbeats_cut_the_link_to_the_leader_and_leave_the_reverse_link_unknown() -> None:
-    found = reach(status(worker(A), worker(B)), store_with_heartbeats(w1=2.5), NOW)
+    found = compute_connectivity(status(worker(A), worker(B)), store_with_heartbeats(w1=2.5), NOW)
     assert list(found.cut) == [("c1", B)]
     assert found.unknown == ((B, "c1"),)
 
@@ -87,22 +89,24 @@ def test_missed_heartbeats_cut_the_link_to_the_leader_and_leave_the_reverse_link
 def test_an_outdated_view_cuts_the_link_from_the_leader() -> None:
     store = store_with(orch_worker_heartbeat_age={A: 0.1, B: 0.1}, orch_view_number={A: 5, B: 4})
     job = status(worker(A), worker(B))
-    assert reach(job, store, NOW).cut == {(B, "c1"): "it still uses the old view 4"}
-    assert reach({**job, "started_at": NOW - 11}, store, NOW).cut == {}  # it may just not have reported yet
+    assert compute_connectivity(job, store, NOW).cut == {(B, "c1"): "it still uses the old view 4"}
+    assert (
+        compute_connectivity({**job, "started_at": NOW - 11}, store, NOW).cut == {}
+    )  # it may just not have reported yet
 
 
 def test_the_leaders_links_are_unknown_without_metrics() -> None:
-    found = reach(status(worker(A)), Store(clock=lambda: NOW), NOW)
+    found = compute_connectivity(status(worker(A)), Store(clock=lambda: NOW), NOW)
     assert set(found.unknown) == {("c1", A), (A, "c1")}
-    assert reach({"status": "starting"}, Store(), NOW).nodes == ()
+    assert compute_connectivity({"status": "starting"}, Store(), NOW).nodes == ()
 
 
 def test_a_removed_worker_is_shown_while_its_slot_is_partitioned() -> None:
     store = store_with_heartbeats()
     store.add_event(event(NOW - 3, "orch.partition", "w2"))
     job = status(worker(A), worker(C, "gone"), partitions=[{"ends": ["w2"], "since": NOW - 3}])
-    assert ("c1", C) in reach(job, store, NOW).cut
-    assert C not in reach(status(worker(A), worker(C, "gone")), store, NOW).nodes
+    assert ("c1", C) in compute_connectivity(job, store, NOW).cut
+    assert C not in compute_connectivity(status(worker(A), worker(C, "gone")), store, NOW).nodes
 
 
 def test_partitions_have_a_beginning_an_end_and_a_duration() -> None:

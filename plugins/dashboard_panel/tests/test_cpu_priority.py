@@ -21,7 +21,7 @@ def test_viewers_and_requests_raise_the_priority(tmp_path: Path) -> None:
     assert niceness() == IDLE_NICENESS, "the priority starts low"
     assert niceness(viewers=1) == ACTIVE_NICENESS
     assert niceness() == IDLE_NICENESS
-    client = TestClient(priority.noticing(Response()))
+    client = TestClient(priority.boost_on_requests(Response()))
     client.post("/v1/metrics")
     assert niceness() == IDLE_NICENESS, "telemetry does not raise the priority"
     client.get("/")
@@ -29,7 +29,7 @@ def test_viewers_and_requests_raise_the_priority(tmp_path: Path) -> None:
     assert niceness() == ACTIVE_NICENESS
     now_s[0] += BOOST_S
     assert niceness() == IDLE_NICENESS
-    priority.hurry()
+    priority.boost()
     assert int(file.read_text()) == ACTIVE_NICENESS, "shutdown runs at the higher priority"
 
 
@@ -38,7 +38,7 @@ def test_the_session_of_a_shell_is_left_alone(monkeypatch: pytest.MonkeyPatch) -
     assert own_session() == Path("/proc/self/autogroup")
     monkeypatch.setattr(os, "getsid", lambda _: os.getppid())
     assert own_session() is None
-    CpuPriority(None).hurry()
+    CpuPriority(None).boost()
 
 
 def test_a_kernel_without_autogroups_causes_no_error(tmp_path: Path) -> None:

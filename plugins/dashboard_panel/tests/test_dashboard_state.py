@@ -11,7 +11,7 @@ import pytest
 
 from orch_core.curves.reader import Curve, Curves
 from orch_dashboard_panel import backfill, recorded_curves
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.store import Event, Phase, Store
 
@@ -20,18 +20,18 @@ FAILED = {"status": "failed", "failure": {"message": "a bug"}, "wall_s": 99.0}
 W0 = (("orch_worker", "w0.1"),)
 
 
-def board_in(folder: Path, now_s: float = NOW) -> Board:
+def board_in(folder: Path, now_s: float = NOW) -> DashboardState:
     """Return the board of a job that started 100 s ago. Its receiver writes to the file `received`."""
     folder.mkdir(exist_ok=True)
     (folder / "job.json").write_text(json.dumps({"job": "demo", "token": "t", "started_at": now_s - 100}))
     receiver = {"name": "me", "command": ["sh", "-c", f"cat >> {folder}/received"], "group_wait": "1h"}
     groups = [{"name": "mine", "rules": [{"alert": "Hot", "expr": "max_over_time(heat[1w]) > 10"}]}]
     (folder / "alerts.yaml").write_text(json.dumps({"groups": groups, "x-orch": {"receivers": [receiver]}}))
-    return Board(Job(folder), clock=lambda: now_s)
+    return DashboardState(Job(folder), clock=lambda: now_s)
 
 
 @pytest.fixture
-def board(tmp_path: Path) -> Iterator[Board]:
+def board(tmp_path: Path) -> Iterator[DashboardState]:
     made = board_in(tmp_path)
     made.job.status = {"status": "running", "partitions": []}
     made.load()
@@ -45,7 +45,7 @@ def points(store: Store, name: str) -> Any:
 
 
 @pytest.mark.parametrize("killed_s", range(40, 45))
-def test_a_failover_makes_no_alert_pending(board: Board, killed_s: int) -> None:
+def test_a_failover_makes_no_alert_pending(board: DashboardState, killed_s: int) -> None:
     for second in range(90):
         is_later = second >= killed_s
         board.store.set("orch.worker.heartbeat.age", NOW + second, 0.1, (("instance", f"c{is_later:d}"),), "s")
@@ -68,7 +68,7 @@ def test_a_failover_makes_no_alert_pending(board: Board, killed_s: int) -> None:
     ],
 )
 def test_only_a_silence_that_no_death_explains_is_a_partition(
-    board: Board, about: dict[str, str], died_s: int, healed_s: int, is_partition: bool
+    board: DashboardState, about: dict[str, str], died_s: int, healed_s: int, is_partition: bool
 ) -> None:
     board.store.add_event(Event(NOW - 60 + died_s, "orch.coordinator-died", "", attributes={"orch.coordinator": "c0"}))
     board.store.add_event(Event(NOW - 60, "orch.partition", "", attributes={**about}))
@@ -77,11 +77,11 @@ def test_only_a_silence_that_no_death_explains_is_a_partition(
     names = ["orch.partition", "orch.healed"] if is_partition else ["orch.outage", "orch.outage-ended"]
     assert [event.name for event in board.events()[1:]] == names
     assert json.loads(asyncio.run(viewer.next()))["data"][0]["name"] == names[1]
-    assert len(board.describe_reach()["partitions"]) == is_partition
+    assert len(board.describe_connectivity()["partitions"]) == is_partition
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
-def test_a_failure_is_delivered_once_before_the_end(board: Board, tmp_path: Path, is_noticed: bool) -> None:
+def test_a_failure_is_delivered_once_before_the_end(board: DashboardState, tmp_path: Path, is_noticed: bool) -> None:
     async def main() -> None:
         await board.tick()
         if is_noticed:
@@ -102,14 +102,14 @@ def test_a_failure_is_delivered_once_before_the_end(board: Board, tmp_path: Path
 
 
 @pytest.mark.parametrize("end", [{"status": "finished"}, {"status": "stopped"}, {"status": "failed", "left": True}])
-def test_other_ends_raise_no_alert(board: Board, tmp_path: Path, end: dict[str, Any]) -> None:
+def test_other_ends_raise_no_alert(board: DashboardState, tmp_path: Path, end: dict[str, Any]) -> None:
     (tmp_path / "summary.json").write_text(json.dumps(end))
     asyncio.run(board.close())
     assert board.alert_history() == []
 
 
 @pytest.mark.parametrize("ago_s", [200, 7200, 200_000])
-def test_an_earlier_run_is_shown_but_raises_no_alerts(board: Board, tmp_path: Path, ago_s: int) -> None:
+def test_an_earlier_run_is_shown_but_raises_no_alerts(board: DashboardState, tmp_path: Path, ago_s: int) -> None:
     first, then_s = board_in(tmp_path / "previous", NOW - ago_s), NOW - ago_s
     first.store.set("heat", then_s, 20)
     first.store.add_phases([old := Phase(then_s, then_s + 1, 1, "w1.2", "sync")])
@@ -142,7 +142,7 @@ def test_gaps_are_filled_once_at_every_resolution(ago_s: int, apart_s: int) -> N
     assert 0 < np.diff(shown).min() <= np.diff([times[0], *shown, times[-1]]).max() <= apart_s
 
 
-def test_a_running_job_with_telemetry_is_completed(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_job_with_telemetry_is_completed(board: DashboardState, monkeypatch: pytest.MonkeyPatch) -> None:
     curve = Curve(np.arange(3), NOW - np.array([90.0, 50.0, 1.0]), np.array([3.0, 2.0, 1.0]))
     monkeypatch.setattr(recorded_curves, "read", lambda _: Curves({"loss": curve, "lr": curve}, {"top1": curve}))
     board.store.set("process.uptime", NOW, 100)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from orch_dashboard_panel import insights
-from orch_dashboard_panel.insight_queries import Figures
+from orch_dashboard_panel.insight_queries import InsightQueries
 from orch_dashboard_panel.insights import Insight, compute
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Span, Store
@@ -37,8 +37,8 @@ class Feed:
             self.line("orch.pass.duration", value, orch_worker=worker)
         return self
 
-    def found(self, function: Callable[[Figures], object]) -> list[Insight]:
-        return list(function(Figures(self.store, NOW)))  # type: ignore[call-overload]
+    def found(self, function: Callable[[InsightQueries], object]) -> list[Insight]:
+        return list(function(InsightQueries(self.store, NOW)))  # type: ignore[call-overload]
 
 
 def test_the_gain_of_replacing_a_straggler_is_what_the_deal_would_give() -> None:
@@ -98,7 +98,7 @@ def test_a_place_is_drained_only_if_its_deaths_cost_more_than_it_brings(recovery
 
 def test_the_gravest_come_first() -> None:
     feed = Feed().line("orch.raft.term", 1, instance="c0").line("orch.train.loss", np.nan)
-    assert [insight.severity for insight in compute(Figures(feed.store, NOW))] == ["critical", "info"]
+    assert [insight.severity for insight in compute(InsightQueries(feed.store, NOW))] == ["critical", "info"]
 
 
 @pytest.mark.parametrize(
@@ -114,13 +114,13 @@ def test_compression_is_advised_only_for_large_uncompressed_gradients_between_ho
     feed = Feed().passes(w0=0.1, w1=0.1).line("orch.sync.bytes", lambda age: sent * age, orch_worker="w0")
     for number, host in enumerate(hosts):
         feed.line("orch.view.number", 1, orch_worker=f"w{number}", host_name=host)
-    figures = Figures(feed.store, NOW, spec={"sync": sync})
+    figures = InsightQueries(feed.store, NOW, spec={"sync": sync})
     figures.step_s, figures.phase_shares = 1.0, lambda: {"sync": 0.9, "forward": 0.1}
     [insight] = insights.communication_bound(figures)
     assert ("--sync quantized" in insight.action) is is_advised
 
 
 def test_a_tiny_model_gets_one_advice_and_no_loader_processes_or_replacements() -> None:
-    figures = Figures(Feed().passes(w0=0.0004, w1=0.0004, w2=0.0009).store, NOW)
+    figures = InsightQueries(Feed().passes(w0=0.0004, w1=0.0004, w2=0.0009).store, NOW)
     figures.step_s, figures.phase_shares = 0.004, lambda: {"sync": 0.35, "wait": 0.32, "data": 0.2, "forward": 0.13}
     assert [insight.action for insight in compute(figures)] == ["a larger batch_size"]

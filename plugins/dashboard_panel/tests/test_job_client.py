@@ -25,7 +25,7 @@ def test_a_status_that_fails_is_logged_with_its_last_line(
     job: Job, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     answers(monkeypatch, "import sys; print('a warning', file=sys.stderr); sys.exit('orch: summary.json is damaged')")
-    asyncio.run(job.ask())
+    asyncio.run(job.fetch_status())
     assert job.status["status"] == UNKNOWN
     assert caplog.messages == ["event=no-status job=demo code=1 said='orch: summary.json is damaged'"]
 
@@ -34,7 +34,7 @@ def test_an_answer_is_taken_whatever_else_is_said(
     job: Job, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     answers(monkeypatch, "import sys; print('x' * 200_000, file=sys.stderr); print('{\"status\": \"finished\"}')")
-    asyncio.run(job.ask())
+    asyncio.run(job.fetch_status())
     assert job.is_over
     assert not caplog.messages
 
@@ -52,14 +52,14 @@ def test_a_stand_in_reports_the_jobs_failure_but_not_its_hosts(job: Job, worker:
     stand_in.status = {"status": "running", "by": "c0"}
     summary = {"status": "failed", "failure": {"worker": worker, "message": "broken"}}
     (job.folder / "summary.json").write_text(json.dumps(summary))
-    asyncio.run(stand_in.learn_end(may_ask=True))
+    asyncio.run(stand_in.refresh_final_status(may_run_status=True))
     assert stand_in.failure == failure
 
 
 def test_a_killed_agent_is_a_new_failure(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "LAST_STATUS_S", 60.0)
     answers(monkeypatch, """print('{"status": "running"}')""")
-    asyncio.run(job.ask())
+    asyncio.run(job.fetch_status())
     answers(monkeypatch, """print('{"status": "failed", "message": "it was killed"}')""")
-    asyncio.run(job.learn_end(may_ask=True))
-    assert (job.failure, job.is_end_new) == ("it was killed", True)
+    asyncio.run(job.refresh_final_status(may_run_status=True))
+    assert (job.failure, job.has_ended_since_start) == ("it was killed", True)

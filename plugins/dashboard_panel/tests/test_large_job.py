@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 
 import large_job
 from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium
-from orch_dashboard_panel.connectivity import NODES_LIMIT, reach
+from orch_dashboard_panel.connectivity import NODES_LIMIT, compute_connectivity
 from orch_dashboard_panel.series_buffers import RAW
 
 pytestmark = pytest.mark.slow
@@ -57,7 +57,7 @@ def test_hosts_with_problems_come_first(job):
 
 def test_the_connectivity_matrix_has_only_the_most_affected_workers(job):
     rows = [row | {"unreachable": ["w150.1"]} if row["id"] == "w99.1" else row for row in job.status["workers"]]
-    found = reach(job.status | {"workers": rows}, job.board.store, job.now_s)
+    found = compute_connectivity(job.status | {"workers": rows}, job.board.store, job.now_s)
     assert (len(found.nodes), found.left_out) == (1 + NODES_LIMIT, MEMBERS + 1 - NODES_LIMIT)
     assert ([*found.cut], found.unknown) == ([("w99.1", "w150.1")], ())
 

@@ -13,7 +13,7 @@ from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metr
 
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.job_client import Job
-from orch_dashboard_panel.otlp import Intake
+from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.receiver import SIGNALS
 from orch_dashboard_panel.store import Store
@@ -55,22 +55,22 @@ def send(address: str, credentials: grpc.ChannelCredentials | None, metadata: An
 @pytest.mark.parametrize("facts", [{}, {"insecure": True}, {"coordinators": [{"id": "c0", "address": "127.0.0.1:1"}]}])
 def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: Path, facts: dict[str, Any]) -> None:
     async def main() -> None:
-        first = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", **facts))
+        first = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts))
         await first.open("127.0.0.1", "", "")
-        environment = variables(first.hosts, tmp_path, TOKEN, {})
+        environment = variables(first.remote_url, tmp_path, TOKEN, {})
         authority, key, certificate = certificates(environment)
         member = grpc.ssl_channel_credentials(authority, key, certificate)
         for credentials in (None, grpc.ssl_channel_credentials(authority)):
-            assert await asyncio.to_thread(send, first.hosts, credentials) is grpc.StatusCode.UNAVAILABLE
-        assert await asyncio.to_thread(send, first.hosts, member) is grpc.StatusCode.OK
-        relayed = first.hosts.replace(HOST, "127.0.0.1")
+            assert await asyncio.to_thread(send, first.remote_url, credentials) is grpc.StatusCode.UNAVAILABLE
+        assert await asyncio.to_thread(send, first.remote_url, member) is grpc.StatusCode.OK
+        relayed = first.remote_url.replace(HOST, "127.0.0.1")
         assert await asyncio.to_thread(send, relayed, member) is grpc.StatusCode.OK
-        assert await asyncio.to_thread(send, first.here, None) is grpc.StatusCode.OK
+        assert await asyncio.to_thread(send, first.local_url, None) is grpc.StatusCode.OK
         await first.close()
 
-        second = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", **facts))
-        await second.open("127.0.0.1", first.here, first.hosts)
-        assert (second.here, second.hosts) == (first.here, first.hosts), "agents still send there"
+        second = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts))
+        await second.open("127.0.0.1", first.local_url, first.remote_url)
+        assert (second.local_url, second.remote_url) == (first.local_url, first.remote_url), "agents still send there"
         await second.close()
 
     run(main())
@@ -78,12 +78,12 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
 
 def test_other_programs_need_the_page_token_or_the_job_token(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
-        ports = OtlpPorts(Intake(Store()), job(tmp_path))
+        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path))
         await ports.open(HOST, "", "")
-        assert await asyncio.to_thread(send, ports.here, None) is grpc.StatusCode.UNAUTHENTICATED
+        assert await asyncio.to_thread(send, ports.local_url, None) is grpc.StatusCode.UNAUTHENTICATED
         for token in (page_token(TOKEN), TOKEN):
             metadata = [("authorization", f"Bearer {token}")]
-            assert await asyncio.to_thread(send, ports.here, None, metadata) is grpc.StatusCode.OK
+            assert await asyncio.to_thread(send, ports.local_url, None, metadata) is grpc.StatusCode.OK
         await ports.close()
 
     run(main())
@@ -99,9 +99,9 @@ def test_a_plugin_without_tls_gets_the_token_with_a_warning(tmp_path: Path, caps
 @pytest.mark.parametrize("facts", [{}, {"on": ""}])
 def test_a_local_job_has_one_port(run: Run, tmp_path: Path, facts: dict[str, str]) -> None:
     async def main() -> None:
-        ports = OtlpPorts(Intake(Store()), job(tmp_path, **facts))
+        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path, **facts))
         await ports.open("127.0.0.1", "", "")
-        assert ports.hosts == ""
+        assert ports.remote_url == ""
         await ports.close()
 
     run(main())

@@ -13,7 +13,7 @@ import pytest
 
 from orch_core.curves.reader import Curve
 from orch_dashboard_panel import page_data
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.pages import Card, JobView, Line, Missing, app, explore, incidents, logs, resources
 from orch_dashboard_panel.pages.content import (
@@ -50,7 +50,7 @@ def results_of(board):
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     job = SyntheticJob(folder_of(tmp_path_factory.mktemp("job"), NOW_S))
-    board = Board(job, clock=lambda: NOW_S)
+    board = DashboardState(job, clock=lambda: NOW_S)
     job.begin(board.store, until_s=NOW_S)
     yield results_of(board)
     board.history.close()
@@ -217,7 +217,7 @@ def test_outdated_data_is_shown_with_its_age(view):
 
 
 def test_without_data_every_card_says_what_is_missing(tmp_path):
-    board = Board(Job(folder_of(tmp_path)))
+    board = DashboardState(Job(folder_of(tmp_path)))
     job = JobView(results_of(board), math.inf)
     assert header.verdict(job)[0] == "Waiting for the job"
     for page in all_pages():
@@ -271,7 +271,7 @@ def test_the_loss_chart_has_the_whole_job_by_step_whatever_the_period(view):
     assert (curves.loss(job).axis, trained.x.tolist(), trained.y.tolist()) == ("step", [0, 1, 2], [3, 2, 1])
     assert (evaluated.label, [line.label for line in curves.evaluated(job).lines]) == ("eval/loss", ["eval/f1"])
     deaths = {one["step"] for one in job.history["incidents"] if one["kind"] == "worker-lost"}
-    assert deaths and deaths <= {mark.x for mark in trained.marks if mark.kind == "failure"}
+    assert deaths and deaths <= {mark.x for mark in trained.marks if mark.kind == "incident"}
 
 
 def test_explore_finds_logged_values_by_name_and_suggests_similar_names(view):

@@ -18,8 +18,8 @@ from opentelemetry.proto.metrics.v1 import metrics_pb2 as pb
 from starlette.applications import Starlette
 
 from orch_dashboard_panel import receiver
-from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, decompress, serve_grpc, take
+from orch_dashboard_panel.otlp import OtlpIngester
+from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, decompress, ingest, serve_grpc
 from orch_dashboard_panel.store import Store
 
 Run = Callable[..., Any]
@@ -66,7 +66,7 @@ def exponential_histogram(
 
 def store_of(*requests: metrics_pb.ExportMetricsServiceRequest) -> Store:
     store = Store(clock=lambda: T0 + 1000.0)
-    intake = Intake(store)
+    intake = OtlpIngester(store)
     for each in requests:
         intake.metrics(each)
     return store
@@ -80,7 +80,7 @@ def test_a_retried_export_is_stored_once() -> None:
         name="recovery", span_id=b"12345678", start_time_unix_nano=T0 * NS, end_time_unix_nano=T0 * NS + 1
     )
     store = Store(clock=lambda: T0 + 1.0)
-    intake = Intake(store)
+    intake = OtlpIngester(store)
     for _ in range(3):
         intake.logs(logs)
         intake.traces(traces)
@@ -162,7 +162,7 @@ def test_invalid_timestamps_are_rejected_and_reported() -> None:
     store = Store(clock=lambda: T0 + 0.0)
     [signal] = [s for s in SIGNALS if s.name == "metrics"]
     body = request(gauge(1.0, at_s=T0 + 86_400), gauge(2.0, at_s=0), gauge(3.0)).SerializeToString()
-    answer = metrics_pb.ExportMetricsServiceResponse.FromString(take(Intake(store), signal, body))
+    answer = metrics_pb.ExportMetricsServiceResponse.FromString(ingest(OtlpIngester(store), signal, body))
     assert answer.partial_success.rejected_data_points == 2
     assert "time" in answer.partial_success.error_message
     assert store.counts["points"] == 1
@@ -176,14 +176,16 @@ def test_rejected_spans_are_reported() -> None:
         spans.add(name="recovery", start_time_unix_nano=start, end_time_unix_nano=end)
     [signal] = [s for s in SIGNALS if s.name == "traces"]
     store = Store()
-    answer = trace_pb.ExportTraceServiceResponse.FromString(take(Intake(store), signal, export.SerializeToString()))
+    answer = trace_pb.ExportTraceServiceResponse.FromString(
+        ingest(OtlpIngester(store), signal, export.SerializeToString())
+    )
     assert (answer.partial_success.rejected_spans, len(store.spans)) == (2, 1)
     assert answer.partial_success.error_message
 
 
 def test_a_cardinality_bomb_stops_at_the_limit() -> None:
     store = Store(series_limit=10, clock=lambda: T0 + 0.0)
-    rejected = Intake(store).metrics(request(*(gauge(1.0, name=f"bomb.{k}") for k in range(100))))
+    rejected = OtlpIngester(store).metrics(request(*(gauge(1.0, name=f"bomb.{k}") for k in range(100))))
     assert (len(store.series), rejected.count) == (10, 90)
 
 
@@ -250,7 +252,7 @@ def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
     store = Store()
 
     async def main() -> None:
-        server, port = await serve_grpc(Intake(store), "127.0.0.1:0")
+        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0")
         where = f"http://127.0.0.1:{port}"
         made = [
             kind(endpoint=where, insecure=True, compression=grpc.Compression.Gzip)
@@ -275,7 +277,7 @@ def test_the_sdks_http_exporters_are_understood(run: Run) -> None:
     store = Store()
 
     async def main() -> None:
-        app = Starlette(routes=receiver.routes(Intake(store)))
+        app = Starlette(routes=receiver.routes(OtlpIngester(store)))
         server = uvicorn.Server(uvicorn.Config(app, log_config=None, lifespan="off"))
         with socket.create_server(("127.0.0.1", 0)) as listener:
             serving = asyncio.create_task(server.serve([listener]))
@@ -296,7 +298,7 @@ def test_the_sdks_http_exporters_are_understood(run: Run) -> None:
 
 
 async def post(store: Store, path: str, body: bytes, **headers: str) -> httpx2.Response:
-    app = Starlette(routes=receiver.routes(Intake(store)))
+    app = Starlette(routes=receiver.routes(OtlpIngester(store)))
     given = {"content-type": "application/x-protobuf", **{k.replace("_", "-"): v for k, v in headers.items()}}
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app), base_url="http://127.0.0.1") as client:
         return await client.post(path, content=body, headers=given)
@@ -348,7 +350,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
     store = Store(clock=lambda: T0 + 0.0)
 
     async def main() -> list[tuple[grpc.StatusCode, str]]:
-        server, port = await serve_grpc(Intake(store), "127.0.0.1:0", tokens=["secret"])
+        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0", tokens=["secret"])
         errors = []
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             export = channel.unary_unary(method)

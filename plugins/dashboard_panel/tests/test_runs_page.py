@@ -28,11 +28,11 @@ import orch_jobs
 from browser import CHROMIUM, MISSING, Tab, chromium
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
-from orch_core.curves.file_format import run_folder
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.process import DashboardProcess
 from orch_dashboard_panel.runs import compare, series, shared_job_cache
 from orch_dashboard_panel.runs.chart import Chart
+from orch_runtime.curves.file_format import run_folder
 from orch_testing.live import LiveJob, run_job
 from proxy import NAME, Proxy, proxied
 from tests.support.recorded_jobs import STARTED_AT, finished_job

@@ -14,7 +14,7 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from orch_dashboard_panel.access_control import Guard
 from orch_dashboard_panel.api import create_app
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job, JobError
 from orch_dashboard_panel.metric_names import Kind, Metric
 
@@ -28,7 +28,7 @@ EXAMPLES = 25  # per operation
 @pytest.fixture
 def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     (tmp_path / "job.json").write_text(json.dumps({"job": "demo", "token": TOKEN}))
-    board = Board(Job(tmp_path), clock=lambda: NOW)
+    board = DashboardState(Job(tmp_path), clock=lambda: NOW)
     series = board.store.series_of(Metric("orch.step.number", Kind.GAUGE), "", ())
     assert series
     board.store.add(series, NOW, 3.0)
@@ -36,7 +36,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     async def order(*_: str) -> str:
         raise JobError("job demo is not running")
 
-    monkeypatch.setattr(board.job, "order", order)
+    monkeypatch.setattr(board.job, "run_command", order)
     app = Guard(create_app(board), token=TOKEN, host="127.0.0.1", names=frozenset({"testserver"}))
     yield schemathesis.openapi.from_asgi("/api/openapi.json", app)
     asgi._shutdown()  # otherwise its event loop, which has sockets, runs until the process exits

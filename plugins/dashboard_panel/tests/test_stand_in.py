@@ -8,7 +8,7 @@ from typing import Any
 
 from orch_core.contracts.ids import SUBMITTER
 from orch_dashboard_panel import rule_file_copy
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 
 RULES = """
@@ -25,7 +25,7 @@ class Rig:
         (folder / "job.json").write_text(json.dumps(described))
         (folder / "alerts.yaml").write_text(RULES)
         self.now_s = 1_800_000_000.0
-        self.board = Board(Job(folder, stands_in=stands_in), clock=lambda: self.now_s)
+        self.board = DashboardState(Job(folder, stands_in=stands_in), clock=lambda: self.now_s)
 
     async def wait(self, seconds: int, heat: float | None = None) -> set[tuple[str, bool]]:
         """Advance the clock, and return the notifications as (alert, whether it fires)."""

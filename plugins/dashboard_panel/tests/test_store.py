@@ -5,7 +5,7 @@ import pytest
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from orch_dashboard_panel.metric_names import Kind, Metric, labels_of
-from orch_dashboard_panel.otlp import Intake
+from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.series_buffers import (
     COUNT,
     LAST,
@@ -63,7 +63,7 @@ def test_data_older_than_an_hour_comes_from_windows_without_duplicates() -> None
                 end = (T0 + second + 1) // tier.width_s * tier.width_s
                 ring.seal(tier, end - 60, end)
             now = T0 + second
-            ring.forget(now)
+            ring.expire(now)
     times, values = ring.between(T0, now)
     assert (np.diff(times) > 0).all()
     assert len(ring.rows(RAW, T0, now + 1)) == 2
@@ -142,7 +142,7 @@ def test_names_beyond_the_limit_become_other():
 
 def test_series_of_dead_workers_are_evicted_and_an_evicted_sender_may_return() -> None:
     store = Store(series_limit=10, clock=lambda: T0 + 1e6)
-    intake = Intake(store)
+    intake = OtlpIngester(store)
 
     def send(worker: int, at_s: float) -> None:
         request = ExportMetricsServiceRequest()

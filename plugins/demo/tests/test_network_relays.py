@@ -26,7 +26,7 @@ def connect(relays: Relays, caller: str, called: str, monkeypatch: pytest.Monkey
     with links.listen(relays[called].address) as listener:
         port = relays[caller].listener.getsockname()[1]
         monkeypatch.setenv(network.PROXY, f"127.0.0.1:{port}")
-        near = links.dial_and_wait(f"{relays[called].address}:{listener.getsockname()[1]}", 5.0)
+        near = links.dial_blocking(f"{relays[called].address}:{listener.getsockname()[1]}", 5.0)
         far, _ = listener.accept()
     for end in (near, far):
         end.settimeout(5.0)
@@ -83,7 +83,7 @@ def test_nobody_connects_across_a_cut(relays: Relays, monkeypatch: pytest.Monkey
     with links.listen(relays["b"].address) as listener:
         monkeypatch.setenv(network.PROXY, f"127.0.0.1:{relays['a'].listener.getsockname()[1]}")
         with pytest.raises(TimeoutError):
-            links.dial_and_wait(f"{relays['b'].address}:{listener.getsockname()[1]}", SILENT_S)
+            links.dial_blocking(f"{relays['b'].address}:{listener.getsockname()[1]}", SILENT_S)
 
 
 def test_an_end_reaches_the_other_side(relays: Relays, monkeypatch: pytest.MonkeyPatch):
@@ -98,4 +98,4 @@ def test_a_closed_port_is_refused(relays: Relays, monkeypatch: pytest.MonkeyPatc
         address = f"{relays['b'].address}:{listener.getsockname()[1]}"
     monkeypatch.setenv(network.PROXY, f"127.0.0.1:{relays['a'].listener.getsockname()[1]}")
     with pytest.raises(ConnectionRefusedError):
-        links.dial_and_wait(address, 5.0)
+        links.dial_blocking(address, 5.0)

@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 import torch
 
-from orch_core.curves.file_format import GRADIENT_NORM
 from orch_core.curves.reader import Curve, Curves
 from orch_replay import report
 from orch_replay.comparison import Comparison
 from orch_replay.messages import Began, Ended, StateCompared, StepValues, StoredState
 from orch_replay.probe.state_comparison import compare
 from orch_replay.procedures import Result
+from orch_runtime.curves.file_format import GRADIENT_NORM
 
 END = StoredState("url", "name", 4)
 LOSSES = [4.0, 3.0, math.nan, 1.0]

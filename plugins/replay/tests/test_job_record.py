@@ -7,12 +7,12 @@ import pytest
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
-from orch_core.curves.file_format import run_id
 from orch_core.curves.reader import Curves, Resume
 from orch_replay import legs
 from orch_replay.job_record import Checkpoint, JobRecord, Stretch, on_the_line, stretches_of
 from orch_replay.messages import StoredState
 from orch_runtime.checkpoints.manifests import name_of
+from orch_runtime.curves.file_format import run_id
 
 FIRST, SECOND = 1000.0, 2000.0
 OLD, NEW, UPDATED = (JobSpec("job", args=(word,)) for word in ("old", "new", "updated"))

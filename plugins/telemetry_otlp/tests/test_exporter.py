@@ -282,7 +282,7 @@ def test_too_much_is_dropped_and_counted():
     body = """
 for number in range(telemetry.SPANS_LIMIT + 100):
     telemetry.past_span(telemetry.REDO, 1, 2)
-telemetry.lose_steps(50)
+telemetry.count_dropped_steps(50)
 """
     told = {"OTEL_METRIC_EXPORT_INTERVAL": "60000", "OTEL_BSP_MAX_QUEUE_SIZE": "512"}
     with Receiver() as receiver:

@@ -19,7 +19,7 @@ def _had(play: Play, joiner: str) -> int:
 
 
 def _is_level(play: Play, name: str) -> Condition:
-    return lambda: play.living(name) and play.worker(name).script.steps.level
+    return lambda: play.living(name) and play.worker(name).script.steps.is_caught_up
 
 
 def _is_behind(play: Play, joiner: str, member: str, by: int = 2) -> Condition:

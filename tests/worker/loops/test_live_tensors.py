@@ -116,7 +116,9 @@ def test_the_members_train_on_while_one_of_them_compares(reference, door, monkey
 
 def test_a_comparison_that_fills_several_tls_records_works():
     async def seal(*ends):
-        return await asyncio.gather(*(tls.seal(end, "0123456789abcdef" * 2, accepted=end is ends[0]) for end in ends))
+        return await asyncio.gather(
+            *(tls.encrypt(end, "0123456789abcdef" * 2, accepted=end is ends[0]) for end in ends)
+        )
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         ends = socket.create_connection(server.getsockname()), server.accept()[0]

@@ -19,9 +19,9 @@ from orch_core import plugins
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Phase, WorkerStatus
 from orch_runtime.dataplane.wire.link_ends import Link
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader.next_cluster_state import latest_newcomer
 from orch_runtime.protocol.worker.link_deadlines import FORMING_DEADLINE_S
 from orch_runtime.protocol.worker.stepper import Instructions
@@ -289,7 +289,7 @@ class Job:
                     w
                     for w, news in zip(alive, told, strict=True)
                     if news.announcement is not None and not w.reluctant
-                    if w.following is None or w.bridge.read().level
+                    if w.following is None or w.bridge.read().is_caught_up
                 ]
                 lost = [worker.bridge.take_lost() for worker in alive]
                 wanted = tuple(sorted((w.id for w in ready), key=lambda w: (w not in self.view, w)))

@@ -1025,7 +1025,7 @@ def test_every_member_has_a_part_if_it_may_hold_state_of_its_own(large, is_mean,
 def test_updated_code_writes_a_final_checkpoint_only_if_it_has_trained_a_step(job, how, steps, checkpoints):
     """An evaluation is a barrier without a step. After a step, a local rank may not know yet that the trial is over."""
     (member,), _ = job(1)
-    member.news = replace(member.news, rollbacks=(Rollback(1, "0020-0", 20, 0, "updated"),), is_on_trial=True)
+    member.news = replace(member.news, rollbacks=(Rollback(1, "0020-0", 20, 0, "updated"),), is_trying_update=True)
     member.checkpoints.decide(0, ViewNumber(1), steps)
     getattr(member.checkpoints, how)(ViewNumber(1), lambda: snapshot(steps))
     member.checkpoints.close()

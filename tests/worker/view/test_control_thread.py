@@ -10,11 +10,11 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, Finished, Training
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import AgentId, WorkerId
-from orch_core.contracts.status import AgentStatus, ProcessReport, ProcessState
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.messages.status import AgentStatus, ProcessReport, ProcessState
 from orch_runtime.protocol.worker.member import EVICTED
-from orch_runtime.protocol.worker.stepper import EnterView, Give, Open, Take
+from orch_runtime.protocol.worker.stepper import EnterView, Open, ReceiveState, SendState
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
 from orch_runtime.worker.view.control_thread import ControlThread, fail_on_callback_errors, steps_per_s
@@ -52,12 +52,12 @@ class Member:
                 match self.bridge.next():
                     case EnterView() as entered:
                         self.offers.append(entered)
-                    case Give():
+                    case SendState():
                         with self.bridge as stepper:
-                            stepper.given()
-                    case Take(step):
+                            stepper.state_sent()
+                    case ReceiveState(step):
                         with self.bridge as stepper:
-                            stepper.take(step, stateful=False, over="")
+                            stepper.adopt_state(step, stateful=False, over="")
                     case Open():
                         with self.bridge as stepper:
                             stepper.leave_loops("steps")  # from here on it serves its state

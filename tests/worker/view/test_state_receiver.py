@@ -15,7 +15,7 @@ from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import Blob, pack_blob
 from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
-from orch_runtime.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
+from orch_runtime.protocol.worker.stepper import ApplyCatchUpStep, LoadCatchUpState, Open, Pass
 from orch_runtime.worker.view import control_bridge as module
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.greetings import LENGTH, Greeting
@@ -105,9 +105,9 @@ def follow():
 
 def install(bridge, step):
     """Install the state that has arrived, as the script would."""
-    assert isinstance(bridge.next(), TakeBeside)
+    assert isinstance(bridge.next(), LoadCatchUpState)
     with bridge as stepper:
-        stepper.go_on_from(Step(step), stateful=False, over="")
+        stepper.resume_from(Step(step), stateful=False, over="")
 
 
 def apply(bridge, step):
@@ -120,9 +120,9 @@ def apply(bridge, step):
     task = bridge.next()
     if isinstance(task, Pass):
         task = bridge.next()
-    assert isinstance(task, ApplyBeside)
+    assert isinstance(task, ApplyCatchUpStep)
     with bridge as stepper:
-        stepper.apply_beside(Step(step), (), stop=False, now=time.monotonic())
+        stepper.apply_catch_up_step(Step(step), (), stop=False, now=time.monotonic())
         stepper.begin()
 
 
@@ -212,12 +212,12 @@ def test_it_is_not_level_while_more_arrives(members, follow):
     apply(bridge, 5)
     with bridge as stepper:
         stepper.next(time.monotonic())
-        assert not stepper.level
+        assert not stepper.is_caught_up
     members[0].send(left)
     apply(bridge, 6)
     with bridge as stepper:
         stepper.next(time.monotonic())
-        assert stepper.level
+        assert stepper.is_caught_up
 
 
 def test_who_is_told_that_it_cannot_keep_up_joins_without_a_state(members, follow):
@@ -225,7 +225,7 @@ def test_who_is_told_that_it_cannot_keep_up_joins_without_a_state(members, follo
     members[0].asked()
     members[0].send(Header(Kind.OUTPACED, 0).pack())
     following._thread.join(HANG_S)
-    assert not following.follower.needs_feeding(level=False)
+    assert not following.follower.needs_feeding(is_caught_up=False)
     assert not following.follower.lost
     assert following._bridge.read().position.applied is None
 

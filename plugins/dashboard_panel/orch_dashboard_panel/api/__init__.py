@@ -27,14 +27,14 @@ from orch_dashboard_panel.api import (
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
 from orch_dashboard_panel.api.websocket_and_health import API
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.receiver import kind_of, routes
 
 FORM: Final = "application/x-www-form-urlencoded"
 BODY_LIMIT = 256 * 1024  # bytes: more than the longest query needs
 
 
-def create_app(board: Board) -> FastAPI:
+def create_app(board: DashboardState) -> FastAPI:
     """Create the FastAPI application with all API routes, but without the HTML page and static files."""
     app = FastAPI(
         title="orch dashboard",

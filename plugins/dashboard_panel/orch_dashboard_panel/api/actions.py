@@ -7,7 +7,7 @@ from fastapi import APIRouter, HTTPException, Path
 from pydantic import Field
 
 from orch_dashboard_panel.api.shared_types import MISSING, Json, Refusal, Strict
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read
 
@@ -37,7 +37,7 @@ class RuleText(Strict):
     text: Annotated[str, Field(max_length=SIZE_LIMIT)]
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.post("/workers/{worker}/drain", summary="Remove a worker (orch drain)", responses={409: {"model": Refusal}})
@@ -55,7 +55,7 @@ def router(board: Board) -> APIRouter:
             created = board.alerts.silence(new.matchers, now_s, now_s + new.duration_s, new.creator, new.comment)
         except RuleError as error:
             raise HTTPException(400, str(error)) from error
-        await asyncio.to_thread(board.keep_silences)
+        await asyncio.to_thread(board.save_silences)
         return Json(created.to_json(), 201)
 
     @api.delete("/silences/{silence}", summary="End a silence", responses=MISSING)
@@ -63,7 +63,7 @@ def router(board: Board) -> APIRouter:
         ended = board.alerts.silences.pop(silence, None)
         if ended is None:
             raise HTTPException(404, f"there is no silence {silence}")
-        await asyncio.to_thread(board.keep_silences)
+        await asyncio.to_thread(board.save_silences)
         return Json({"ended": silence})
 
     @api.post("/alerts/{alert}/acknowledge", summary="Acknowledge an alert", responses=MISSING)
@@ -71,7 +71,7 @@ def router(board: Board) -> APIRouter:
         found = board.alerts.acknowledge(alert, by.who)
         if found is None:
             raise HTTPException(404, f"there is no alert {alert}")
-        board.keep_alerts()
+        board.save_alerts()
         return Json(board.describe(found))
 
     @api.post("/insights/{insight}/dismiss", summary="Hide an insight as long as its cause lasts", responses=MISSING)
@@ -92,8 +92,8 @@ def router(board: Board) -> APIRouter:
     return api
 
 
-async def _run_command(board: Board, *words: str) -> Json:
+async def _run_command(board: DashboardState, *words: str) -> Json:
     try:
-        return Json({"said": await board.job.order(*words)})
+        return Json({"said": await board.job.run_command(*words)})
     except JobError as error:
         raise HTTPException(409, str(error)) from error

@@ -7,10 +7,10 @@ from fastapi import APIRouter
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.shared_types import Json, Limit
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
     alerts = board.alerts
 
@@ -49,7 +49,7 @@ def router(board: Board) -> APIRouter:
     return api
 
 
-def rule_health(board: Board, group: str, rule: str) -> dict[str, Any]:
+def rule_health(board: DashboardState, group: str, rule: str) -> dict[str, Any]:
     state = board.alerts.state_of(group, rule)
     health = board.alerts.health.get((group, rule))
     if health is None:

@@ -7,12 +7,12 @@ from fastapi import APIRouter
 from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import Json
-from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.old_events import upgraded
+from orch_dashboard_panel.dashboard_state import DashboardState
+from orch_dashboard_panel.old_events import upgrade_event
 from orch_dashboard_panel.store import Event, Span
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.get("/job", summary="Status, step, spec and when it started")
@@ -41,12 +41,12 @@ def router(board: Board) -> APIRouter:
 
     @api.get("/reach", summary="Which workers and the leader can reach each other, and all partitions so far")
     async def reach() -> Json:
-        return Json(board.describe_reach())
+        return Json(board.describe_connectivity())
 
     return api
 
 
-def describe_views(board: Board) -> list[dict[str, Any]]:
+def describe_views(board: DashboardState) -> list[dict[str, Any]]:
     """Return this run's views, newest first, merged from spans, events, the job's summary and its current status.
 
     Spans are not enough: a leader that dies loses those of its last half second, whereas events come from the agent.
@@ -80,7 +80,7 @@ def _view_of_span(span: Span) -> dict[str, Any]:
 
 
 def _view_of_event(event: Event) -> dict[str, Any]:
-    reported = {key.removeprefix("orch."): value for key, value in upgraded(event).attributes.items()}
+    reported = {key.removeprefix("orch."): value for key, value in upgrade_event(event).attributes.items()}
     view: dict[str, Any] = {name: reported[name] for name in ("members", "cause", "reason") if name in reported}
     if "workers" in reported:
         view["members"] = str(reported["workers"]).split(",")

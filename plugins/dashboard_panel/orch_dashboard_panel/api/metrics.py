@@ -29,7 +29,7 @@ from orch_dashboard_panel.api.shared_types import (
     Step,
     seconds_or,
 )
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.promql import Matrix, QueryError, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select
 from orch_dashboard_panel.promql.syntax import Kind, Selector
@@ -38,8 +38,8 @@ from orch_jobs.curve_table import order
 
 TIMES_LIMIT = 11_000  # points per series in one range query, as in Prometheus
 NAMES_LIMIT = 100
-NOTHING: Final = "no step has logged anything yet"
-OR_OLD: Final = ", or an earlier version of orch has recorded this job: then /api/v1/export has the metrics"
+NO_STEPS_MESSAGE: Final = "no step has logged anything yet"
+OLD_RELEASE_HINT: Final = ", or an earlier version of orch has recorded this job: then /api/v1/export has the metrics"
 MEDIA_TYPES: Final = {"csv": "text/csv", "json": "application/json", "jsonl": "application/x-ndjson"}
 
 Names = Annotated[list[str], Query(max_length=NAMES_LIMIT, description="as in run.log(NAME=...); none: all")]
@@ -62,7 +62,7 @@ TABLE: Final[dict[int | str, dict[str, Any]]] = {
 PROM: Final[dict[int | str, dict[str, Any]]] = {400: {"model": PromRefusal}, 422: {"model": PromRefusal}}
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.get("/metrics", summary="Every metric with kind, unit, names and number of series")
@@ -82,7 +82,7 @@ def router(board: Board) -> APIRouter:
     @api.get("/query", summary="A query at one time, in Prometheus' form", responses=PROM)
     async def query(query: PromQL, time: Moment | None = None) -> Json:
         times = np.array([seconds_or(time, board.now_s)])
-        return _prometheus(await _evaluated(board, query, times), instant=True)
+        return _prometheus(await _evaluate_query(board, query, times), instant=True)
 
     @api.get("/query_range", summary="A query over a period, in Prometheus' form", responses=PROM)
     async def query_range(
@@ -98,7 +98,7 @@ def router(board: Board) -> APIRouter:
         if (end_s - start_s) / step > TIMES_LIMIT:
             raise BadQuery(f"more than {TIMES_LIMIT} times: take a larger step or a shorter span")
         times = start_s + step * np.arange(math.floor((end_s - start_s) / step) + 1)
-        return _prometheus(await _evaluated(board, query, times), instant=False)
+        return _prometheus(await _evaluate_query(board, query, times), instant=False)
 
     @api.get("/export", summary="Points of a selector's series, or everything, as CSV or JSON", responses=EXPORTED)
     async def exported(
@@ -124,10 +124,12 @@ def router(board: Board) -> APIRouter:
         end: Moment | None = None,
         bom: Mark = False,
     ) -> StreamingResponse:
-        await board.keep_logged()
+        await board.save_logged()
         recorded = (await asyncio.to_thread(recorded_curves.read, board.job)).steps
         if not (known := [*dict.fromkeys([*board.logged_names(), *sorted(recorded, key=order)])]):
-            raise HTTPException(404, NOTHING + ("" if (board.job.folder / FOLDER).exists() else OR_OLD))
+            raise HTTPException(
+                404, NO_STEPS_MESSAGE + ("" if (board.job.folder / FOLDER).exists() else OLD_RELEASE_HINT)
+            )
         names = _chosen(known, metric)
         period = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
         first = min((curve.step[0] for curve in recorded.values()), default=math.inf)
@@ -155,7 +157,7 @@ def _chosen(known: Sequence[str], wanted: Sequence[str]) -> Sequence[str]:
     return list(dict.fromkeys(wanted)) or known
 
 
-def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]:
+def _selected(board: DashboardState, match: str, *, strict: bool = False) -> list[Series]:
     """Return the series that the selector `match` selects.
 
     Raises HTTPException (400) for an invalid selector. With `strict`, an empty result is an error too, unless the
@@ -185,7 +187,7 @@ class NotExecuted(BadQuery):
     kind, code = "execution", 422
 
 
-async def _evaluated(board: Board, query: str, times: np.ndarray[Any, Any]) -> Matrix:
+async def _evaluate_query(board: DashboardState, query: str, times: np.ndarray[Any, Any]) -> Matrix:
     try:
         expression = parse(query)
     except QueryError as error:

@@ -9,14 +9,14 @@ from fastapi import APIRouter, HTTPException, Path, Query
 
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, PAGE_LIMIT, Json, Limit, Moment, seconds_or
-from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.job_history import detailed
+from orch_dashboard_panel.dashboard_state import DashboardState
+from orch_dashboard_panel.job_history import with_span_details
 from orch_dashboard_panel.sqlite_storage import EarlierRuns
 from orch_dashboard_panel.store import Phase
 from orch_dashboard_panel.trace_summaries import checkpoints, incidents
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.get("/phases", summary="The newest phases of steps that begin in a period (default: the last 10 s)")
@@ -56,7 +56,7 @@ def router(board: Board) -> APIRouter:
     async def history() -> Json:
         with board.store.lock:
             spans = [*board.store.spans]
-        return Json(detailed(board.job.status.get("history") or {}, spans))
+        return Json(with_span_details(board.job.status.get("history") or {}, spans))
 
     @api.get("/incidents", summary="Recoveries with the time of each part, newest first")
     async def recoveries(limit: Limit = 100) -> Json:
@@ -87,12 +87,12 @@ def router(board: Board) -> APIRouter:
     return api
 
 
-async def stored_phases(board: Board, start_s: float, end_s: float) -> list[Phase]:
+async def stored_phases(board: DashboardState, start_s: float, end_s: float) -> list[Phase]:
     """Return the phases that begin in a period, from memory, from disk, or from the runs that the job has resumed."""
     found = board.store.phases(start_s, end_s)
     since_s = float(np.nextafter(board.store.phases_since_s, 0.0))
     if start_s <= since_s:
         found = await asyncio.to_thread(board.history.phases, start_s, min(end_s, since_s)) + found
     if not found and start_s < board.job.resumed_s:
-        found = await asyncio.to_thread(EarlierRuns(board.job.continued).phases, start_s, end_s)
+        found = await asyncio.to_thread(EarlierRuns(board.job.earlier_runs).phases, start_s, end_s)
     return found

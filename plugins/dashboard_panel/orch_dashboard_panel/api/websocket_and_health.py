@@ -9,14 +9,14 @@ from fastapi.responses import PlainTextResponse
 from starlette.websockets import WebSocketDisconnect
 
 from orch_dashboard_panel import telemetry_export
-from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.live_feed import StreamError, Viewer, encode
 
 API = "/api/v1"
 MESSAGE_LIMIT = 64 * 1024  # characters of a viewer's message
 
 
-def router(board: Board) -> APIRouter:
+def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.get("/healthz", response_class=PlainTextResponse, summary="Health check")
@@ -56,7 +56,7 @@ async def _send(socket: WebSocket, viewer: Viewer) -> None:
         await socket.send_text((await viewer.next()).decode())
 
 
-def _handle_message(text: str, board: Board, viewer: Viewer) -> None:
+def _handle_message(text: str, board: DashboardState, viewer: Viewer) -> None:
     try:
         message = orjson.loads(text[:MESSAGE_LIMIT])
     except orjson.JSONDecodeError:
@@ -68,7 +68,7 @@ def _handle_message(text: str, board: Board, viewer: Viewer) -> None:
     _subscribe(board, viewer, topics)
 
 
-def _subscribe(board: Board, viewer: Viewer, topics: Sequence[str]) -> None:
+def _subscribe(board: DashboardState, viewer: Viewer, topics: Sequence[str]) -> None:
     try:
         board.feed.subscribe(viewer, topics)
     except StreamError as error:

@@ -5,9 +5,21 @@ from typing import Final
 from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.content import lists, markup
 from orch_dashboard_panel.pages.content.colors import SEVERITY_HUES
-from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared, unmeasured
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, colored, dim, el, join, number, row, table, tag
-from orch_dashboard_panel.pages.content.units import DASH, lasted, listed, short, when
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, no_telemetry_reason, shared
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    bold,
+    colored,
+    dim,
+    el,
+    join,
+    number,
+    row,
+    table,
+    tag,
+)
+from orch_dashboard_panel.pages.content.units import DASH, format_duration, listed, short, when
 
 NO_ALERT: Final = "No alert has fired in this job."
 
@@ -24,11 +36,11 @@ class Alerts(Page):
 
 
 @shared
-def rules(job: JobView) -> Noted:
+def rules(job: JobView) -> CaptionedHtml:
     book = job.fetch("rules")
     rows = [_rule(job, rule) for rule in book["rules"] if rule["kind"] != "record"]
     note = f"{len(rows)} rules{', as they were at the end' * job.is_over}; add your own in {book['file']}"
-    return Noted(table("rule|state|severity|fires when|for|value", rows), book["error"] or note)
+    return CaptionedHtml(table("rule|state|severity|fires when|for|value", rows), book["error"] or note)
 
 
 def _rule(job: JobView, rule: Json) -> Html:
@@ -43,7 +55,7 @@ def _rule(job: JobView, rule: Json) -> Html:
             el("div", condition, el("span.promql", query, title=query)) if condition else el("code", query),
             rule["error"] and el("div.failed", rule["error"]),
         ),
-        number(lasted(rule["for_s"]) if rule["for_s"] else "at once"),
+        number(format_duration(rule["for_s"]) if rule["for_s"] else "at once"),
         number(listed([short(one["value"]) for one in rule["values"]], 3) or DASH),
     )
 
@@ -56,7 +68,7 @@ def history(job: JobView) -> Html:
             ("resolved", "ok") if one["state"] == "resolved" else ("fired", SEVERITY_HUES.get(one["severity"], "warn"))
         )
         rows.append(row(number(when(one["at_s"], job.now)), tag(*state), one["summary"], kind=one["state"]))
-    return table("at||what", rows, unmeasured(job, NO_ALERT, NO_ALERT))
+    return table("at||what", rows, no_telemetry_reason(job, NO_ALERT, NO_ALERT))
 
 
 def silences(job: JobView) -> Html:

@@ -13,7 +13,7 @@ import panel as pn
 from orch_dashboard_panel.pages import plugin_panels
 from orch_dashboard_panel.pages.alerts import Alerts
 from orch_dashboard_panel.pages.browser_tab import BrowserTab
-from orch_dashboard_panel.pages.cards import STYLE, Page, pane, put
+from orch_dashboard_panel.pages.cards import STYLE, Page, pane, set_markup
 from orch_dashboard_panel.pages.cluster import Cluster
 from orch_dashboard_panel.pages.content import header
 from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing
@@ -29,7 +29,7 @@ from orch_dashboard_panel.runs.shared_job_cache import Snapshot
 
 TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
 PERIODS_S: Final = {"1 min": 60, "5 min": 300, "15 min": 900, "1 h": 3600, "1 day": 86_400, "Whole job": math.inf}
-PATIENCE_TICKS = 3  # for the data of a new page, which costs much less if it is sent in one piece
+LOAD_TIMEOUT_TICKS = 3  # for the data of a new page, which costs much less if it is sent in one piece
 
 logger = logging.getLogger(__name__)
 
@@ -61,7 +61,7 @@ class App:
         self._pause = pn.widgets.Toggle(label="Pause", **style.widget())
         self._name, self._changed_tick = "", 0  # the visible page, and when the viewer last changed something
         self._unfinished = [*self._menu]  # the pages that this tab has not received since the job's end
-        self._knows_job = self._is_scheduled = self._is_awaited = False
+        self._has_status = self._is_scheduled = self._needs_update = False
         tab.param.watch(self._on_change, ["route", "colors"])
         self._period.param.watch(self._on_change, "value")
         self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
@@ -100,7 +100,7 @@ class App:
         self._reader.listeners.add(self._schedule)
         self._document.theme = style.THEME  # only now, because Panel sets its own when it renders the template
         self._invalidate(name)
-        self._is_awaited, self._changed_tick = True, self._reader.tick
+        self._needs_update, self._changed_tick = True, self._reader.tick
         self._schedule()
 
     def _invalidate(self, name: str) -> None:
@@ -114,10 +114,12 @@ class App:
             page.invalidate()
 
     def _lacks_result(self) -> bool:
-        return self._knows_job and bool(self._unfinished) and self._reader.has_result()
+        return self._has_status and bool(self._unfinished) and self._reader.has_result()
 
     def _schedule(self) -> None:
-        if (self._lacks_result() or self._is_awaited or self._tab.painted == self._tab.sent) and not self._is_scheduled:
+        if (
+            self._lacks_result() or self._needs_update or self._tab.painted == self._tab.sent
+        ) and not self._is_scheduled:
             self._is_scheduled = True
             self._document.add_next_tick_callback(self._update)
 
@@ -127,11 +129,11 @@ class App:
             try:
                 if self._lacks_result():
                     self._show_result()
-                if self._is_awaited or not self._pause.value or self._name == "runs":
+                if self._needs_update or not self._pause.value or self._name == "runs":
                     self._show_header(self._view(self._name))
-                    self._is_awaited = not self._show_page(self._name)
+                    self._needs_update = not self._show_page(self._name)
             except Loading:
-                self._is_awaited = True
+                self._needs_update = True
                 return
             except Missing:  # without updates, the tab marks what it shows as outdated
                 return
@@ -149,13 +151,13 @@ class App:
         return self._reader.view(PERIODS_S[self._period.value], self._choices.get(page, ""), self._tab.time_zone())
 
     def _show_header(self, job: JobView) -> None:
-        if not self._knows_job and job.status["status"] != "unknown":
-            self._knows_job = True
+        if not self._has_status and job.status["status"] != "unknown":
+            self._has_status = True
             if job.is_over:  # a tab that sees the job end keeps its period
                 self._period.value, self._unfinished = "Whole job", []
-        put(self._facts, header.facts(job))
-        put(self._clock, header.time_of_day(job))
-        put(self._problems, header.problems(job))
+        set_markup(self._facts, header.facts(job))
+        set_markup(self._clock, header.time_of_day(job))
+        set_markup(self._problems, header.problems(job))
         self._tab.param.update(title=f"{header.verdict(job)[0]} · {self._job}", is_over=job.is_over)
 
     def _show_page(self, name: str) -> bool:
@@ -165,7 +167,7 @@ class App:
             is_loaded = page.refresh(self._view(name), self._reader.tick, self._tab.colors)
         else:
             page.follow()
-        is_overdue = name == self._name and self._reader.tick >= self._changed_tick + PATIENCE_TICKS
+        is_overdue = name == self._name and self._reader.tick >= self._changed_tick + LOAD_TIMEOUT_TICKS
         if not len(slot) and (is_loaded or is_overdue):
             slot.param.update(objects=[page.__panel__()], css_classes=[])
             self._tab.is_ready = True

@@ -9,7 +9,7 @@ from typing import Any, Final
 import panel as pn
 
 from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing
-from orch_dashboard_panel.pages.content.markup import Html, Noted, el, join, legend
+from orch_dashboard_panel.pages.content.markup import CaptionedHtml, Html, el, join, legend
 from orch_dashboard_panel.runs import style
 
 STYLE: Final[dict[str, Any]] = {"stylesheets": [style.PAGE], "margin": 0, "sizing_mode": "stretch_width"}
@@ -35,7 +35,7 @@ def controls(*widgets: Any) -> pn.Row:
     return pn.Row(*widgets, css_classes=["controls"], **STYLE)
 
 
-def offer(select: pn.widgets.Select, options: list[str], default: int = 0) -> None:
+def set_options(select: pn.widgets.Select, options: list[str], default: int = 0) -> None:
     """Change the options of a widget, and keep the viewer's choice if possible, or else choose the index `default`."""
     if options != select.options:
         select.param.update(
@@ -43,7 +43,7 @@ def offer(select: pn.widgets.Select, options: list[str], default: int = 0) -> No
         )
 
 
-def put(target: pn.pane.HTML, markup: Html) -> None:
+def set_markup(target: pn.pane.HTML, markup: Html) -> None:
     """Change a pane's content unless it is the same, which keeps the viewer's selection and focus."""
     if target.object != markup:
         target.object = str(markup)
@@ -94,15 +94,15 @@ class Card(pn.viewable.Viewer):
                 self._show(content, job, colors)
         except Loading:
             self.invalidate()
-            self._show_instead(LOADING, "loading")
+            self._show_placeholder(LOADING, "loading")
             return False
         except Missing as reason:
-            self._show_instead(str(reason), "missing")
+            self._show_placeholder(str(reason), "missing")
         except (Exception, SystemExit) as error:
             if self._error != (text := f"This card has failed: {type(error).__name__}: {error}"):
                 self._error = text
                 logger.exception("event=card-failed title=%r", self._title)
-            self._show_instead(text, "failed")
+            self._show_placeholder(text, "failed")
         if self._layout.css_classes != (classes := self._classes + ["hidden"] * (content is None)):
             self._layout.css_classes = classes
         return True
@@ -112,14 +112,14 @@ class Card(pn.viewable.Viewer):
         self._shown_tick = None
 
     def _show(self, content: Any, job: JobView, colors: dict[str, str]) -> None:
-        body, note = content if isinstance(content, Noted) else (content, "")
+        body, note = content if isinstance(content, CaptionedHtml) else (content, "")
         if not self._title and isinstance(body, str):
-            put(self._head, el("div", body, id=self._key))
+            set_markup(self._head, el("div", body, id=self._key))
             return
-        put(self._head, self._heading(note))
+        set_markup(self._head, self._heading(note))
         if isinstance(body, str):
             self._set_body(self._body if "list" in getattr(self._body, "css_classes", ()) else pane("", "list"))
-            put(self._body, el("div", body, id=self._key))
+            set_markup(self._body, el("div", body, id=self._key))
         elif isinstance(body, pn.viewable.Viewable):
             self._set_body(style.themed(body))
         elif type(self._body) is pn.pane.PaneBase.get_pane_type(body):
@@ -134,8 +134,8 @@ class Card(pn.viewable.Viewer):
         if not body.visible:
             body.visible = True
 
-    def _show_instead(self, sentence: str, state: str) -> None:
-        put(self._head, join(self._title and self._heading(), el(f"p.none.{state}", sentence)))
+    def _show_placeholder(self, sentence: str, state: str) -> None:
+        set_markup(self._head, join(self._title and self._heading(), el(f"p.none.{state}", sentence)))
         if self._body is not None:
             self._body.visible = False
 

@@ -14,7 +14,7 @@ from bokeh.core.property.descriptors import UnsetValueError
 from bokeh.core.property.validation import validate
 from bokeh.core.property.vectorization import value
 
-from orch_dashboard_panel.pages.cards import Card, put
+from orch_dashboard_panel.pages.cards import Card, set_markup
 from orch_dashboard_panel.pages.content import lines, markers
 from orch_dashboard_panel.pages.content.colors import GREEN, GREY
 from orch_dashboard_panel.pages.content.job_view import JobView, Line
@@ -24,8 +24,8 @@ from orch_dashboard_panel.runs.style import AXIS, FONT, GRID, LOCAL_TIME_TICKS, 
 
 LABEL: Final[dict[str, Any]] = {"text_font": value(FONT), "text_font_size": "10px", "text_font_style": "bold"}
 TICKS_S: Final = (0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200)
-ROW_HEIGHT, TICK_WIDTH, USUAL_WIDTH = 13, 95, 500  # pixels
-BARS_PER_S, MOST_TICKS = 1000, 8  # a denser chart is updated less often
+ROW_HEIGHT, TICK_WIDTH, DEFAULT_WIDTH = 13, 95, 500  # pixels
+BARS_PER_S, MAX_TICKS = 1000, 8  # a denser chart is updated less often
 
 
 class _ChartCard(Card):
@@ -47,7 +47,7 @@ class _ChartCard(Card):
             self._plot = self._new_plot()
             self._set_body(pn.pane.Bokeh(self._plot, margin=0, sizing_mode="stretch_width"))
         self._set_body(self._body)
-        put(self._head, self._heading(chart.note, chart.legend))
+        set_markup(self._head, self._heading(chart.note, chart.legend))
         if self._is_time != chart.is_time:
             self._is_time = chart.is_time
             self._plot.below[0].update(
@@ -57,8 +57,8 @@ class _ChartCard(Card):
                 else models.NumeralTickFormatter(),
             )
         if chart.is_time:  # Bokeh's DatetimeTicker consists of a dozen models
-            least_s = (chart.end - chart.start) * TICK_WIDTH / self._pixels()
-            interval_s = next((one for one in TICKS_S if one >= least_s), 86_400 * (least_s // 86_400 + 1))
+            min_s = (chart.end - chart.start) * TICK_WIDTH / self._pixels()
+            interval_s = next((one for one in TICKS_S if one >= min_s), 86_400 * (min_s // 86_400 + 1))
             ticks = np.arange(chart.start // interval_s, chart.end / interval_s) * interval_s
             self._plot.below[0].ticker.ticks = self._x(ticks).tolist()
         self._plot.x_range.update(start=self._x(chart.start), end=self._x(chart.end))
@@ -94,9 +94,9 @@ class _ChartCard(Card):
 
     def _pixels(self) -> int:
         try:
-            return int(self._plot.inner_width) or USUAL_WIDTH
+            return int(self._plot.inner_width) or DEFAULT_WIDTH
         except UnsetValueError:  # the browser has not reported it yet
-            return USUAL_WIDTH
+            return DEFAULT_WIDTH
 
 
 class LineCard(_ChartCard):
@@ -111,7 +111,7 @@ class LineCard(_ChartCard):
         **options: The other arguments of `Card`, such as `width` and `controls`.
     """
 
-    _most_flags = 0
+    _max_flags = 0
 
     def _new_plot(self) -> models.Plot:
         plot: Any = super()._new_plot()
@@ -140,13 +140,13 @@ class LineCard(_ChartCard):
         )  # fmt: skip
         places = markers.placed(chart.flags, chart.start, chart.end, self._pixels())
         # Bokeh's Text fails if it is painted while its colour column shrinks, so invisible flags keep the length.
-        self._most_flags = max(self._most_flags, len(chart.flags))
-        flags = [*chart.flags, *[markers.Marker(np.nan, "")] * (self._most_flags - len(chart.flags))]
+        self._max_flags = max(self._max_flags, len(chart.flags))
+        flags = [*chart.flags, *[markers.Marker(np.nan, "")] * (self._max_flags - len(chart.flags))]
         rows = [places.get(flag, (0, "left")) for flag in flags]
         self._layer(
             "flags", _flag_glyphs, x=[self._x(flag.at_s) for flag in flags],
             y=[high - 0.085 * (high - low) * row for row, _ in rows], align=[side for _, side in rows],
-            offset=[markers.APART * (1 if side == "left" else -1) for _, side in rows],
+            offset=[markers.LABEL_GAP * (1 if side == "left" else -1) for _, side in rows],
             text=[flag.label if flag in places else "" for flag in flags],
             color=[colors.get(flag.hue, GREY) for flag in flags], behind=[colors.get("card")] * len(rows),
         )  # fmt: skip
@@ -157,7 +157,7 @@ class BarCard(_ChartCard):
 
     def _show(self, content: Bars, job: JobView, colors: dict[str, str]) -> None:
         self._frame(content, colors)
-        self._ticks = min(MOST_TICKS, 2 * (1 + len(content.label) // BARS_PER_S))
+        self._ticks = min(MAX_TICKS, 2 * (1 + len(content.label) // BARS_PER_S))
         axis, names = self._plot.left[0], dict(enumerate(content.rows))
         if axis.major_label_overrides != names:
             axis.update(ticker=[*names], major_label_overrides=names)

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import panel as pn
 
 from orch_dashboard_panel.pages.browser_tab import action_button, set_questions
-from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, offer, pane
+from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, pane, set_options
 from orch_dashboard_panel.pages.charts import BarCard, LineCard
 from orch_dashboard_panel.pages.content import (
     confirmations,
@@ -18,7 +18,7 @@ from orch_dashboard_panel.pages.content import (
     timelines,
 )
 from orch_dashboard_panel.pages.content.job_view import JobView, shared
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, clamped, dim, number, row, table
+from orch_dashboard_panel.pages.content.markup import CaptionedHtml, Html, bold, clamped, dim, number, row, table
 from orch_dashboard_panel.pages.content.units import DASH, natural, slot, when
 from orch_dashboard_panel.runs.style import widget
 
@@ -69,10 +69,10 @@ class Workers(Card):
         self._buttons = controls(*self._drains, pn.Spacer(width=12), self._wanted, unit, scale)
         super().__init__("Workers", self._table, controls=[self._buttons], key="workers")
 
-    def _table(self, job: JobView) -> Noted:
+    def _table(self, job: JobView) -> CaptionedHtml:
         members = sorted((one["id"] for one in processes.shown_workers(job) if one["state"] == "member"), key=natural)
         self._buttons.visible = bool(processes.shown_workers(job))
-        offer(self._worker, members, default=-1)  # not the main worker, which cannot simply be removed
+        set_options(self._worker, members, default=-1)  # not the main worker, which cannot simply be removed
         for button, questions in self._questions.items():
             set_questions(button, questions(job))
         for control in self._drains:

@@ -5,7 +5,7 @@ from typing import Any
 
 import panel as pn
 
-from orch_dashboard_panel.pages.cards import Card, controls, put
+from orch_dashboard_panel.pages.cards import Card, controls, set_markup
 from orch_dashboard_panel.pages.content.curves import Traces
 from orch_dashboard_panel.pages.content.job_view import JobView
 from orch_dashboard_panel.pages.content.units import count, short
@@ -49,4 +49,4 @@ class CurveCard(Card):
         legend = [(one.label + (f" {short(one.y[-1], 4)}" if one.is_evaluation else mean), one.color) for one in lines]
         legend += {mark.kind: mark.color for one in lines for mark in one.marks}.items()
         notes = "by step" if axis == STEP else "by time", self._hint
-        put(self._head, self._heading("; ".join(filter(None, notes)), legend))
+        set_markup(self._head, self._heading("; ".join(filter(None, notes)), legend))

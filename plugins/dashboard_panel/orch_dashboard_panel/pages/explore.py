@@ -11,10 +11,10 @@ import pandas as pd
 import panel as pn
 
 from orch_dashboard_panel.pages.browser_tab import BrowserTab
-from orch_dashboard_panel.pages.cards import Card, Page, controls, pane, put
+from orch_dashboard_panel.pages.cards import Card, Page, controls, pane, set_markup
 from orch_dashboard_panel.pages.charts import LineCard
 from orch_dashboard_panel.pages.content import training
-from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, no_telemetry_reason, shared
 from orch_dashboard_panel.pages.content.lines import Lines, over_time
 from orch_dashboard_panel.pages.content.markup import Html, el, link
 from orch_dashboard_panel.pages.content.units import listed
@@ -59,7 +59,7 @@ class Explore(Page):
         if (query := job.choice or FIRST_QUERY) != self._shown:
             self._shown = query
             self._query.param.update(value=query, value_input=query)
-        put(self._exports, exports(_selector(name) if (name := _logged_name(job, query)) else query))
+        set_markup(self._exports, exports(_selector(name) if (name := _logged_name(job, query)) else query))
         return result(job, query)
 
     def _catalogue(self, job: JobView) -> pn.widgets.Tabulator:
@@ -99,7 +99,7 @@ def catalogue(job: JobView) -> pd.DataFrame:
             query = f"histogram_quantile(0.5, sum by (le) (rate({name}_bucket[30s])))"
         rows.append((_link(one["name"], query), str(one["kind"]), one["unit"], one["series"], name, one["description"]))
     if not rows:
-        raise Missing(unmeasured(job, "There are no metrics yet."))
+        raise Missing(no_telemetry_reason(job, "There are no metrics yet."))
     return pd.DataFrame(rows, columns=[*COLUMNS])
 
 

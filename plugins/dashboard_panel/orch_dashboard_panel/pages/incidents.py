@@ -8,9 +8,29 @@ from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.charts import BarCard
 from orch_dashboard_panel.pages.content import history, job_summary, lists, markup, timelines
 from orch_dashboard_panel.pages.content.colors import GREY, PHASES, RECOVERY
-from orch_dashboard_panel.pages.content.job_view import JobView, Json, Loading, Missing, shared, unmeasured, unseen
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, dim, el, join, number, row, swatch, table, tag
-from orch_dashboard_panel.pages.content.units import count, lasted, listed, moment, plural, size, when
+from orch_dashboard_panel.pages.content.job_view import (
+    JobView,
+    Json,
+    Loading,
+    Missing,
+    no_script_data_reason,
+    no_telemetry_reason,
+    shared,
+)
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    bold,
+    dim,
+    el,
+    join,
+    number,
+    row,
+    swatch,
+    table,
+    tag,
+)
+from orch_dashboard_panel.pages.content.units import count, format_duration, listed, moment, plural, size, when
 
 AROUND_S = 1.0
 ARRIVAL_S = 15.0  # how long the telemetry of an incident may be on its way
@@ -49,24 +69,27 @@ def counts(job: JobView) -> Html:
     return el("div.figures", *(markup.figure(k.replace("_", " "), count(known.get(k)), v) for k, v in COUNTS.items()))
 
 
-def runs(job: JobView) -> Noted:
+def runs(job: JobView) -> CaptionedHtml:
     (bar, note), rows = job_summary.time_spent(job), []
     for run in reversed(job.history["runs"]):
-        times = moment(run["started_at"], job.zone), lasted(round((run["ended_at"] or job.now_s) - run["started_at"]))
+        times = (
+            moment(run["started_at"], job.zone),
+            format_duration(round((run["ended_at"] or job.now_s) - run["started_at"])),
+        )
         cells = bold(run["number"]), *times, count(run["first_step"]), count(run["last_step"])
         end = ": ".join(filter(None, (run["how"], run["why"]))) if run["ended_at"] else "has not ended"
         rows.append(row(*map(number, cells), markup.clamped(end)))
-    return Noted(join(bar, table("run|started|lasted|from step|to step|end", rows)), note)
+    return CaptionedHtml(join(bar, table("run|started|lasted|from step|to step|end", rows)), note)
 
 
 @shared
-def incidents(job: JobView) -> Noted:
+def incidents(job: JobView) -> CaptionedHtml:
     if not job.history["incidents"]:
         raise Missing("No incident has been recorded." if job.history["counts"] else UNREAD)
     note = _newest(job, "incidents")
     if missing := job.history["counts"].get("missing_events"):
         note += f"; may be incomplete: {plural(missing, 'event')} missing"
-    return Noted(join(*(_incident(job, one) for one in reversed(job.history["incidents"]))), note)
+    return CaptionedHtml(join(*(_incident(job, one) for one in reversed(job.history["incidents"]))), note)
 
 
 @shared
@@ -82,7 +105,7 @@ def replay(job: JobView) -> timelines.Bars:
         if incident["id"] not in _recoveries(job):  # the details are older than the history
             raise Loading
         untraced = awaited or "The dashboard has no trace of this recovery."
-        raise Missing(unmeasured(job, untraced, untraced))
+        raise Missing(no_telemetry_reason(job, untraced, untraced))
     start_s, end_s = recovery["start_s"] - AROUND_S, recovery["end_s"] + AROUND_S
     phases, spans = job.fetch("replay", start_s - AROUND_S, end_s), job.fetch("trace", recovery["trace"])
     absent = awaited or "The steps around this recovery are not stored."
@@ -106,23 +129,31 @@ def trace(job: JobView) -> Html | None:
         after = number(f"{1000 * (span.start_s - recovery['start_s']):z.1f} ms")
         name = join(swatch((RECOVERY | PHASES).get(span.name, GREY)), span.name)
         about = next(filter(None, map(span.attributes.get, ("orch.reason", "orch.worker", "orch.cause"))), "")
-        rows.append(row(after, name, number(lasted(span.end_s - span.start_s)), timelines.reporter(span), dim(about)))
+        rows.append(
+            row(after, name, number(format_duration(span.end_s - span.start_s)), timelines.reporter(span), dim(about))
+        )
     return table("after|span|took|reported by|about", rows, "The parts of this recovery are no longer stored.")
 
 
 @shared
-def checkpoints(job: JobView) -> Noted:
+def checkpoints(job: JobView) -> CaptionedHtml:
     costs, rows = {one["name"]: one["cost"] for one in job.fetch("details")["checkpoints"] if one["cost"]}, []
     for one in reversed(job.history["checkpoints"]):
         cost = costs.get(one["name"], {})
         cells = [when(one["at"], job.now), bold(count(one["step"])), count(one["run"])]
-        cells += [size(cost.get("bytes")), lasted(cost.get("copy_s")), lasted(cost.get("write_s"))] * bool(costs)
+        cells += [
+            size(cost.get("bytes")),
+            format_duration(cost.get("copy_s")),
+            format_duration(cost.get("write_s")),
+        ] * bool(costs)
         rows.append(row(*map(number, cells), dim(one["name"])))
-    absent = unseen(job, "checkpoints", f"No checkpoint {'was written' if job.is_over else 'has been written yet'}.")
+    absent = no_script_data_reason(
+        job, "checkpoints", f"No checkpoint {'was written' if job.is_over else 'has been written yet'}."
+    )
     heads = f"at|step|run|{'size|training paused|written in|' * bool(costs)}name"
     body = table(heads, rows, absent if job.history["counts"] else UNREAD)
     command = el("code", "orch checkpoint ls")
-    return Noted(body, join(_newest(job, "checkpoints"), "; ", command, " shows those that are still kept"))
+    return CaptionedHtml(body, join(_newest(job, "checkpoints"), "; ", command, " shows those that are still kept"))
 
 
 def _newest(job: JobView, kind: str) -> str:
@@ -173,5 +204,5 @@ def _incident(job: JobView, one: Json) -> Html:
 def _parts(recovery: Json) -> Html:
     parts = [(name, RECOVERY[name], part["duration_s"]) for name, part in recovery["parts"].items() if part]
     bar = markup.shares((name, color, seconds / (recovery["duration_s"] or 1)) for name, color, seconds in parts)
-    facts = [el("span", swatch(color), f"{name} ", bold(lasted(seconds))) for name, color, seconds in parts]
+    facts = [el("span", swatch(color), f"{name} ", bold(format_duration(seconds))) for name, color, seconds in parts]
     return join(bar, el("span.facts", *facts, recovery["told_by"] and el("span", "on ", bold(recovery["told_by"]))))

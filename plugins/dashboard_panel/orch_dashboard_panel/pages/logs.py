@@ -7,7 +7,7 @@ import panel as pn
 
 from orch_dashboard_panel.pages.cards import Card, Page, controls
 from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared
-from orch_dashboard_panel.pages.content.markup import Html, Noted, el, join, link
+from orch_dashboard_panel.pages.content.markup import CaptionedHtml, Html, el, join, link
 from orch_dashboard_panel.pages.content.units import natural
 from orch_dashboard_panel.runs.style import widget
 from orch_dashboard_panel.worker_output import LOGS_LIMIT, Excerpt
@@ -33,7 +33,7 @@ class Logs(Page):
             Card("Output", self._output, width=10, controls=[controls(self._search)], key="output"),
         )
 
-    def _output(self, job: JobView) -> Noted:
+    def _output(self, job: JobView) -> CaptionedHtml:
         return output(job, (self._search.value_input or "")[:SEARCH_LIMIT])
 
 
@@ -55,7 +55,7 @@ def log_links(job: JobView) -> Html:
 
 
 @shared
-def output(job: JobView, search: str) -> Noted:
+def output(job: JobView, search: str) -> CaptionedHtml:
     run, worker = _chosen(job)
     found: list[Excerpt] = job.fetch("logs", _last_run(job) - run, worker, search)
     if not found:
@@ -63,7 +63,7 @@ def output(job: JobView, search: str) -> Noted:
     found = sorted(found, key=lambda one: natural(one.worker))
     notes = [f"the {LOGS_LIMIT} workers that have printed most recently"] * (len(found) == LOGS_LIMIT)
     notes += ["only the last lines; orch logs prints all"] * (not all(one.is_complete for one in found))
-    return Noted(join(*(_excerpt(one, search) for one in found)), "; ".join(notes))
+    return CaptionedHtml(join(*(_excerpt(one, search) for one in found)), "; ".join(notes))
 
 
 def _excerpt(one: Excerpt, search: str) -> Html:

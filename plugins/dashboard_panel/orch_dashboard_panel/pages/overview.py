@@ -2,7 +2,7 @@
 
 import panel as pn
 
-from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, offer
+from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, set_options
 from orch_dashboard_panel.pages.charts import BarCard, LineCard
 from orch_dashboard_panel.pages.content import (
     curves,
@@ -14,7 +14,7 @@ from orch_dashboard_panel.pages.content import (
     timelines,
     training,
 )
-from orch_dashboard_panel.pages.content.job_view import JobView, Missing, unseen
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, no_script_data_reason
 from orch_dashboard_panel.pages.content.lines import Lines
 from orch_dashboard_panel.pages.curve_card import CurveCard
 from orch_dashboard_panel.runs.style import widget
@@ -30,7 +30,7 @@ class Overview(Page):
             Card("", key_figures.figures, width=12),
             CurveCard("Loss", curves.loss, width=8, height=260, has_controls=True),
             CurveCard("Evaluation", curves.evaluated, width=4, height=300),
-            LineCard("Throughput", training.throughput, "samples/s", width=4, height=210),
+            LineCard("Throughput", training.throughput, "samples/s", width=4, height=300),
             Card("Where the time went", job_summary.time_spent, width=8),
             Card("Inside a step", steps.shares, "newest steps", width=4),
             BarCard("Step timeline", timelines.gantt, width=7),
@@ -56,6 +56,8 @@ class LoggedValues(LineCard):
 
     def _chart(self, job: JobView) -> Lines:
         if not (names := training.logged_names(job)):
-            raise Missing(unseen(job, "values", "Nothing has been logged. A script logs with run.log(name=value)."))
-        offer(self._value, names)
+            raise Missing(
+                no_script_data_reason(job, "values", "Nothing has been logged. A script logs with run.log(name=value).")
+            )
+        set_options(self._value, names)
         return training.logged(job, self._value.value, self._axis.value == "By step")

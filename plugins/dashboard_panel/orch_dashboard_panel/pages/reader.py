@@ -93,14 +93,14 @@ class Reader:
                 follower.cancel()
 
     async def _follow(self, request: Request) -> None:
-        least_s, most_s = COSTLY_REST_S
+        min_s, max_s = COSTLY_REST_S
         while True:
             began, is_first = time.monotonic(), request not in self._results
             await self._update([request])
             if is_first:  # its duration says little, because the page was being built meanwhile
                 self._woken.set()
                 began = time.monotonic()
-            await asyncio.sleep(min(most_s, max(least_s, (time.monotonic() - began) / COSTLY_SHARE)))
+            await asyncio.sleep(min(max_s, max(min_s, (time.monotonic() - began) / COSTLY_SHARE)))
 
     async def _update(self, requests: Sequence[Request]) -> None:
         try:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.charts import LineCard
-from orch_dashboard_panel.pages.content.job_view import JobView, current, shared, unmeasured
+from orch_dashboard_panel.pages.content.job_view import JobView, current, no_telemetry_reason, shared
 from orch_dashboard_panel.pages.content.lines import Lines, Naming, direction, of_metric, process
 from orch_dashboard_panel.pages.content.markup import Html, bold, number, row, table
 from orch_dashboard_panel.pages.content.units import natural, percent, size
@@ -52,7 +52,7 @@ def devices(job: JobView) -> Html | None:
         cells = percent(busy.get(key)), f"{size(taken)} of {size(limit)}", percent(taken / limit)
         rows.append(row(bold(key[1]), key[0], *map(number, cells)))
     absent = f"No accelerator has been reported{' recently' if job.metric(USED) else ''}."
-    return table("device|host|busy|memory|in use", rows, unmeasured(job, absent, absent))
+    return table("device|host|busy|memory|in use", rows, no_telemetry_reason(job, absent, absent))
 
 
 def _host(labels: Mapping[str, str]) -> str:

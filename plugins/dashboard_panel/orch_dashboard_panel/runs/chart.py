@@ -17,10 +17,10 @@ from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Trace
 
 POINTS_PER_LINE, POINTS_PER_CHART = 2000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots
-SMOOTHING, MOST_SMOOTHING = 0.6, 0.99
+SMOOTHING, MAX_SMOOTHING = 0.6, 0.99
 ZOOM_HINT: Final = "drag to zoom, double-click to reset"
 MARKERS: Final = {"failure": "x", "resume": "triangle", "spike": "diamond", "non-finite": "square", "skipped": "circle"}
-MARKERS |= {"checkpoint": "inverted_triangle"}
+MARKERS |= {"incident": "x", "checkpoint": "inverted_triangle"}
 X_TOOLTIPS: Final = {STEP: "step $snap_x{0,0}", ELAPSED: "$snap_x{0,0.0} s", CLOCK: "$snap_x{local}"}
 DURATION: Final = """const span = Math.max(...ticks.map(Math.abs))
 const [size, unit] = span > 10800 ? [3600, "h"] : span > 300 ? [60, "min"] : [1, "s"]
@@ -37,7 +37,7 @@ COLUMNS: Final = {
 def smoothing_slider(value: float = SMOOTHING) -> pn.widgets.FloatSlider:
     """Return the widget whose value is the `smoothing` of :meth:`Chart.show`."""
     look = style.widget(width=150)
-    return pn.widgets.FloatSlider(label="Smoothing", end=MOST_SMOOTHING, step=0.01, value=value, **look)
+    return pn.widgets.FloatSlider(label="Smoothing", end=MAX_SMOOTHING, step=0.01, value=value, **look)
 
 
 class Chart:

@@ -14,7 +14,7 @@ import panel as pn
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_dashboard_panel.runs import plugin_tabs, style
-from orch_dashboard_panel.runs.chart import MOST_SMOOTHING, SMOOTHING, ZOOM_HINT, Chart, smoothing_slider
+from orch_dashboard_panel.runs.chart import MAX_SMOOTHING, SMOOTHING, ZOOM_HINT, Chart, smoothing_slider
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.series import AXES, STEP, Selected
 from orch_dashboard_panel.runs.shared_job_cache import Snapshot
@@ -23,7 +23,7 @@ from orch_jobs.catalog import Home
 from orch_jobs.curve_table import Table, order
 
 REFRESH_MS = 5000
-CHARTS_AT_FIRST = 6
+INITIAL_CHARTS = 6
 GRID = {"display": "grid", "grid-template-columns": "repeat(auto-fit, minmax(min(100%, 520px), 1fr))", "gap": "12px"}
 NO_CURVES = "No curves: nothing has been logged yet, or the job ran before orch recorded curves."
 
@@ -99,7 +99,7 @@ class RunsPage(pn.viewable.Viewer):
     def _controls(self, query: dict[str, list[str]]) -> pn.viewable.Viewable:
         axis, smoothing = query.get("x", [STEP])[0], SMOOTHING
         with suppress(LookupError, ValueError):
-            smoothing = min(MOST_SMOOTHING, max(0.0, float(query["smoothing"][0])))
+            smoothing = min(MAX_SMOOTHING, max(0.0, float(query["smoothing"][0])))
         choices: dict[str, Any] = {"css_classes": ["choices"]}
         self._metrics = pn.widgets.CheckButtonGroup(**style.widget(styles={"flex": "1 1 300px"}, **choices))
         self._axis = pn.widgets.RadioButtonGroup(
@@ -162,13 +162,13 @@ class RunsPage(pn.viewable.Viewer):
                 return
             self._selected = [*map(Selected.of, jobs, cycle(style.COLORS))]
             self._legend.object = _legend(self._selected)
-            self._offer_metrics()
+            self._update_metric_options()
             self._draw()
         self._show_tab()
 
-    def _offer_metrics(self) -> None:
+    def _update_metric_options(self) -> None:
         names = sorted({name for one in self._selected for name in one.curves}, key=order)
-        shown = [name for name in names if name in (self._chosen_metrics or ())] or names[:CHARTS_AT_FIRST]
+        shown = [name for name in names if name in (self._chosen_metrics or ())] or names[:INITIAL_CHARTS]
         if names != self._metrics.options:
             self._is_updating = True
             try:

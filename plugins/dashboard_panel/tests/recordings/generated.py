@@ -191,14 +191,14 @@ class GeneratedJob:
         lost, at_s = f"{death.place}.{life}", BEGAN_S + death.at_s
         told: dict[str, Value] = {"orch.worker": lost}
         self.store.events.append(Event(at_s, "orch.died", f"{lost} was killed by signal 9", "warning", told))
-        lasted = self._lasted_s(death)
+        format_duration = self._lasted_s(death)
         for k in range(self.workers):
             if (place := f"w{k}") != death.place:
                 of = {"orch.worker": place, "host.name": self._host(place)}
                 trace, begin_s = f"{at_s:.0f}", at_s
-                self.store.spans.append(Span(trace, "r", "", "recovery", at_s, at_s + lasted, {}, of))
+                self.store.spans.append(Span(trace, "r", "", "recovery", at_s, at_s + format_duration, {}, of))
                 for name, share in PARTS.items():
-                    end_s = begin_s + share * lasted
+                    end_s = begin_s + share * format_duration
                     self.store.spans.append(Span(trace, name, "r", name, begin_s, end_s, {}, of))
                     begin_s = end_s
 

@@ -23,8 +23,8 @@ def table(findings: list[Finding]) -> Iterator[str]:
     yield f"{'':19} {'of':10} {'times':>5} {'from':>7} {'for':>7}"
     for (name, subject), group in groupby(sorted(findings, key=_of), key=_of):
         each = list(group)
-        since, lasted = each[0].since_s, sum(one.until_s - one.since_s for one in each)
-        numbers = f"{len(each):5} {since:5.0f} s {lasted:5.0f} s"
+        since, format_duration = each[0].since_s, sum(one.until_s - one.since_s for one in each)
+        numbers = f"{len(each):5} {since:5.0f} s {format_duration:5.0f} s"
         yield f"{name:19} {subject:10} {numbers}  {each[-1].severity}: {each[-1].text}"
 
 

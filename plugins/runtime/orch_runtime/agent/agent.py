@@ -23,9 +23,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import MACHINE
-from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
-from orch_core.curves.file_format import run_folder
 from orch_runtime.agent import health_check, scaled_workers
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
@@ -52,9 +50,11 @@ from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.stack_sender import StackSender
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
+from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local import network_interfaces, setup_files
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
+from orch_runtime.messages.status import Offer, Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited

@@ -84,7 +84,7 @@ class CodeKeeper:
             spec = self.spec = replace(spec, code=named.code, args=named.args)
         assert spec.code is not None
         program = code_versions.Program(cluster_state.started_at, spec.code, spec, self._directory)
-        if program != self._recorded and not cluster_state.is_on_trial:
+        if program != self._recorded and not cluster_state.is_trying_update:
             self._recorded = program
             self._in_background(code_versions.record, self._folder, program)
         if cluster_state.coordinators:

@@ -338,10 +338,10 @@ def _found_again(path: Path, described: JobFile) -> JobFile:
         return described if saved is None else saved_states.moved(described, saved.coordinators, saved.revision)
     if not described.whereabouts:
         return described
-    from orch_core.network.hosts import read_list  # imported late, because it imports asyncio
+    from orch_core.network.hosts import read_addresses  # imported late, because it imports asyncio
 
     try:
-        return replace(described, coordinators=coordinators_at(read_list(described.whereabouts)))
+        return replace(described, coordinators=coordinators_at(read_addresses(described.whereabouts)))
     except ConfigurationError:  # the address file may have been deleted after the job
         return described
 

@@ -13,8 +13,8 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, Term
-from orch_core.contracts.status import AgentStatus, Progress
 from orch_runtime.agent.report.reporter import Reporter
+from orch_runtime.messages.status import AgentStatus, Progress
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.rpc import leader_outage

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import WorkerId, process_name
-from orch_core.contracts.status import STACKS_LIMIT, Stacks
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.local import stack_dumps, stack_frames
 from orch_runtime.local.crash_note import read_note
+from orch_runtime.messages.status import STACKS_LIMIT, Stacks
 
 ANSWER_S = 1.0
 LEAST_SHOWN = 1024  # characters of each process's stacks; the files in the job folder are complete

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from orch_core.contracts import codec
 from orch_core.contracts.ids import process_name
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.stack_messages import HostStacks
 from orch_runtime.local import stack_frames
+from orch_runtime.messages.stacks import HostStacks
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.rpc.stack_transfer import send_stacks
 

@@ -20,7 +20,6 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId, worker_and_local_rank
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.rollback import VARIABLE as GENERATION
-from orch_core.contracts.status import Stacks
 from orch_runtime.agent.device_reports import DeviceReports, check_timeout_s
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.report.curve_keeper import CurveKeeper
@@ -39,6 +38,7 @@ from orch_runtime.local.crash_note import last_step, read_note, read_view
 from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.step_journal import VARIABLE as JOURNAL
+from orch_runtime.messages.status import Stacks
 from orch_runtime.protocol.agent.device_pool import WHY_LIMIT, free_device_for_main
 from orch_runtime.protocol.agent.worker_restarts import (
     UNKILLABLE_S,

@@ -2,6 +2,7 @@
 
 from orch_core.contracts.host_messages import HostFailure
 from orch_runtime import earlier_exports
+from orch_runtime.messages.status import ProcessState, Progress, WorkerProgress
 from orch_runtime.protocol.agent.worker_restarts import (
     FIRST_DELAY_S,
     FORGIVING_STEPS,

@@ -16,7 +16,6 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SUBMITTER, CoordinatorId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
-from orch_core.contracts.status import Progress
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Agent, Part
 from orch_runtime.agent.coordinators import Coordinators
@@ -27,6 +26,7 @@ from orch_runtime.cluster.dashboard_duty import DashboardDuty
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.cluster.quorum_watch import QuorumWatch
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.fleet_size import needed_agents
 from orch_runtime.protocol.agent.worker_restarts import Process
 

@@ -21,9 +21,9 @@ from orch_core.contracts.cluster_state import ClusterState, Failure, Incarnation
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
-from orch_core.contracts.status import AgentProgress, Progress
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.local.priority import carry_data
+from orch_runtime.messages.status import AgentProgress, Progress
 from orch_runtime.protocol.agent.fleet_size import (
     AgentRecord,
     first_to_start,

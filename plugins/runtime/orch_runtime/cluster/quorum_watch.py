@@ -137,7 +137,7 @@ def while_joining(
 def _is_refused(address: str) -> bool:
     """Return whether a host is up and nothing listens at its `address`. Only then can a login help."""
     try:
-        links.dial_and_wait(address, PROBE_S).close()
+        links.dial_blocking(address, PROBE_S).close()
     except (OSError, OrchError) as error:
         return isinstance(error, ConnectionRefusedError)
     return False

@@ -15,7 +15,6 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Orc
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.summary import Summary
-from orch_core.curves import file_format
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
@@ -24,6 +23,7 @@ from orch_runtime.agent.report.reporter import write_summary
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.curves import file_format
 from orch_runtime.frontend.options.shared import DashboardOptions
 from orch_runtime.frontend.output.job_history import with_counts
 from orch_runtime.frontend.output.start_warnings import with_missing_store

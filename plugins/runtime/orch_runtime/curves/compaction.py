@@ -8,8 +8,8 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
-from orch_core.curves.file_format import MERGED, OPEN, Block, decode, encode, merge, read_file, sliced
 from orch_core.filesystem import write_atomically
+from orch_runtime.curves.file_format import MERGED, OPEN, Block, decode, encode, merge, read_file, sliced
 from orch_runtime.local import own_files
 
 STEPS_PER_FILE = 4096

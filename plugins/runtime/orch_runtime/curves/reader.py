@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.curves.file_format import (
+from orch_runtime.curves.file_format import (
     EVALUATION,
     FOLDER,
     GRADIENT_NORM,

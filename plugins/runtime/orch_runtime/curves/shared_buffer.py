@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import lru_cache
 from struct import Struct
 
-from orch_core.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block
+from orch_runtime.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block
 from orch_runtime.local.shared_memory import SharedMemory, attach, read_ring
 
 VARIABLE = "ORCH_CURVES"  # has the `address` of a worker's buffer

@@ -4,8 +4,8 @@ import shlex
 from collections.abc import Iterable, Iterator, Sequence
 
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.host_summary import slot_ranges
 from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.host_summary import slot_ranges
 
 NAMES_SHOWN = 8
 REMEDIES: dict[tuple[Kind, str], str] = {  # by kind and cause; "" stands for any other cause

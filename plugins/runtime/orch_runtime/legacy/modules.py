@@ -36,7 +36,6 @@ MODULES = {name: f".{name}" for name in _SAME_PATH} | {
     "cli.output.job_outcome": ".frontend.output.job_outcome",
     "cli.output.resume_command": ".frontend.output.resume_command",
     "cli.submit_host_state": ".cluster.submit_host_state",
-    "contracts.stack_messages": ".messages.stacks",
     "contracts.status": ".messages.status",
     "local.atomic": "orch_core.filesystem",
     "local.stack_dump_signal": ".legacy.stack_signal",

@@ -19,7 +19,7 @@ from pathlib import Path
 from orch_core.contracts.codec import decode, encode
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep
-from orch_core.contracts.status import Note
+from orch_runtime.messages.status import CrashNote
 
 SLOT_BYTES = 16 * 1024  # room for about 2,000 sample indices; a note keeps at most SAMPLES_KEPT
 SAMPLES_KEPT = 1024
@@ -42,7 +42,7 @@ class NoteWriter:
         except OSError as error:
             logger.info("event=no-crash-notes why=%r", str(error))  # the agent warns of a full disk
 
-    def write(self, note: Note | None) -> None:
+    def write(self, note: CrashNote | None) -> None:
         """Record the pass that is being computed, or None if no pass is running."""
         if self._file < 0:
             return
@@ -65,7 +65,7 @@ class NoteWriter:
                 os.close(file)
 
 
-def read_note(path: Path) -> Note | None:
+def read_note(path: Path) -> CrashNote | None:
     """Return the newest intact note, or None if there is none or no pass was running."""
     return next(_notes(path), None)
 
@@ -75,7 +75,7 @@ def last_step(path: Path) -> GlobalStep | None:
     return next((note.step for note in _notes(path) if note is not None), None)
 
 
-def _notes(path: Path) -> Iterator[Note | None]:
+def _notes(path: Path) -> Iterator[CrashNote | None]:
     """Yield the intact notes in the file, newest first."""
     try:
         data = path.read_bytes()
@@ -84,7 +84,7 @@ def _notes(path: Path) -> Iterator[Note | None]:
     records = [record for at in (0, SLOT_BYTES) if (record := _record(data[at : at + SLOT_BYTES])) is not None]
     for _, text in sorted(records, reverse=True):
         try:
-            yield None if json.loads(text) is None else decode(Note, text)
+            yield None if json.loads(text) is None else decode(CrashNote, text)
         except (MalformedMessage, ValueError):
             yield None
 
@@ -101,10 +101,10 @@ def _record(slot: bytes) -> tuple[int, bytes] | None:
         return None
 
 
-def _truncated(note: Note) -> Note:
+def _truncated(note: CrashNote) -> CrashNote:
     if len(note.samples) <= SAMPLES_KEPT:
         return note
-    return Note(note.step, note.shard, note.samples[:SAMPLES_KEPT])
+    return CrashNote(note.step, note.shard, note.samples[:SAMPLES_KEPT])
 
 
 def write_view(path: Path, number: int) -> None:

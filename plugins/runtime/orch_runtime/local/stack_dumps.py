@@ -23,9 +23,9 @@ from pathlib import Path
 from queue import SimpleQueue
 
 from orch_core import cgroups
-from orch_core.contracts.stack_messages import Unknown
 from orch_runtime.local import proc
 from orch_runtime.local.shared_memory import memory_file
+from orch_runtime.messages.stacks import MissingStackReason
 
 SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are left to the script and to batch schedulers
 GIL_S = 0.5  # the signal is sent after this long without a dump
@@ -92,7 +92,7 @@ class DumpRequest:
 
     def __init__(self, pid: int, timeout_s: float) -> None:
         self.text = ""
-        self.unknown: Unknown | None = None
+        self.unknown: MissingStackReason | None = None
         self._pid, self._timeout_s = pid, timeout_s
         self._found: tuple[Responder, Path] | None = None
         self._asked_at = self._grew_at = 0.0
@@ -108,13 +108,13 @@ class DumpRequest:
                 else:
                     self._read(*self._found, now)
             except OSError:
-                self.unknown = _obstacle(self._pid) or Unknown.NO_ANSWER
+                self.unknown = _obstacle(self._pid) or MissingStackReason.NO_ANSWER
         return bool(self.text or self.unknown)
 
     def _ask(self, now: float) -> None:
         self._found, self._asked_at = find(self._pid), now
         if (obstacle := _obstacle(self._pid)) or self._found is None:
-            self.unknown = obstacle or Unknown.NOT_READY
+            self.unknown = obstacle or MissingStackReason.NOT_READY
             return
         responder, path = self._found
         if path.stat().st_size > FILE_LIMIT:
@@ -135,7 +135,7 @@ class DumpRequest:
         has_settled, is_starved = now - self._grew_at >= POLL_S, proc.state(responder.task) == "R"
         if is_complete:
             self.text = _ordered(dump, responder)
-            self.unknown = None if self.text else Unknown.TOO_MANY_THREADS
+            self.unknown = None if self.text else MissingStackReason.TOO_MANY_THREADS
         elif self._is_signaled and has_settled and not is_starved and (text := _ordered(data, responder)):
             self.text = text
         elif not self._is_signaled and now - self._asked_at >= GIL_S and not is_starved and self._can_signal():
@@ -143,7 +143,7 @@ class DumpRequest:
             self._is_signaled = True
         elif now - self._asked_at >= self._timeout_s and has_settled:
             self.text = _ordered(data, responder) if self._is_signaled else ""
-            self.unknown = None if self.text else _obstacle(self._pid) or Unknown.NO_ANSWER
+            self.unknown = None if self.text else _obstacle(self._pid) or MissingStackReason.NO_ANSWER
 
     def _can_signal(self) -> bool:
         """Return whether the signal is harmless. It kills without a handler, and a frozen process gets it too late."""
@@ -181,10 +181,10 @@ def _without_blocking(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK)
 
 
-def _obstacle(pid: int) -> Unknown | None:
+def _obstacle(pid: int) -> MissingStackReason | None:
     if proc.is_ending(pid):
-        return Unknown.EXITED
-    return Unknown.FROZEN if proc.state(pid) in ("T", "t") or cgroups.is_frozen(pid) else None
+        return MissingStackReason.EXITED
+    return MissingStackReason.FROZEN if proc.state(pid) in ("T", "t") or cgroups.is_frozen(pid) else None
 
 
 def _ordered(dump: bytes, responder: Responder) -> str:

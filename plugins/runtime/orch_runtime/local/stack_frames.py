@@ -10,8 +10,8 @@ from itertools import takewhile
 from typing import Literal
 
 from orch_core.contracts.ids import worker_and_local_rank
-from orch_core.contracts.stack_messages import Frame, ProcessStacks
 from orch_runtime.local import stack_dumps
+from orch_runtime.messages.stacks import Frame, ProcessStacks
 
 ANSWER_S = 2.0
 _WAITING = ("/torch/distributed/", "/orch_runtime/local/local_ranks.py", "/orch_runtime/dataplane/")

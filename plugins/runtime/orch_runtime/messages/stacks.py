@@ -7,7 +7,7 @@ from typing import Literal
 from orch_core.contracts.ids import WorkerId
 
 
-class Unknown(StrEnum):
+class MissingStackReason(StrEnum):
     """The reason why the stack of a process is unknown."""
 
     FROZEN = "frozen"
@@ -37,7 +37,7 @@ class ProcessStacks:
     local_rank: int
     pid: int | None
     threads: tuple[tuple[Frame, ...], ...] = ()  # the script's thread first, and in each the innermost call first
-    unknown: Unknown | None = None
+    unknown: MissingStackReason | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,7 @@ class ProcessState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Note:
+class CrashNote:
     """The step, shard and samples that a worker is about to compute, recorded so that its agent can explain a crash."""
 
     step: GlobalStep
@@ -131,7 +131,7 @@ class Stacks:
 
     step: Step
     shard: Shard | None
-    note: Note | None = None  # the current pass; newer than its status if the worker cannot send one
+    note: CrashNote | None = None  # the current pass; newer than its status if the worker cannot send one
     frame: str = ""  # the innermost frame in user code: "train.py:33 in loss"
     text: str = ""  # in Python's format, the script's thread first, at most STACKS_LIMIT characters
 
@@ -144,7 +144,7 @@ class ProcessReport:
     pid: int
     state: ProcessState
     exit_code: int | None = None  # as in subprocess: negative means a signal
-    note: Note | None = None
+    note: CrashNote | None = None
     failure: Failure | None = None
     stacks: Stacks | None = None
     saw: ViewNumber | None = None  # for a dead worker: the newest view that it knew of; None: unknown

@@ -16,8 +16,8 @@ from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, SUBMITTER, AgentId
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.observer import JobEvent, JobStalled
-from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
+from orch_runtime.messages.status import Progress
 
 ELECTION_S = 10.0  # events wait this long for a new leader
 SUSPENDED_S = 5.0  # of a longer time between two looks, the rest does not count: the agent could not see any step

@@ -5,7 +5,7 @@ import shlex
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure
-from orch_core.contracts.cursor import Cursor, shown
+from orch_core.contracts.cursor import Cursor, format_shards
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary, ViewSummary
@@ -43,7 +43,7 @@ def summarize(
     trained_s = last_at - first_at if first_at is not None else 0.0
     has_drifted = failure is not None and failure.kind == "drift"
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
-    cuts = shown(finished.cuts) if finished and finished.cuts else str(spec.shards)
+    cuts = format_shards(finished.cuts) if finished and finished.cuts else str(spec.shards)
     is_repeatable = traits_of(spec.mode).chooses_samples
     return Summary(
         job=spec.name,

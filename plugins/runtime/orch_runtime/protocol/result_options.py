@@ -1,6 +1,6 @@
 """The options of `orch run` that affect a job's weights."""
 
-from orch_core.contracts.cursor import shown
+from orch_core.contracts.cursor import format_shards
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.job import JobSpec
 
@@ -12,7 +12,7 @@ def result_options(spec: JobSpec, shards: str | None = None, skipped: str | None
     """
     values = [
         ("--seed", str(spec.seed)),
-        ("--shards", shards or shown(((0, spec.shards), *spec.cuts))),
+        ("--shards", shards or format_shards(((0, spec.shards), *spec.cuts))),
         ("--procs-per-worker", str(spec.procs_per_worker) if spec.procs_per_worker > 1 else ""),
         ("--skip-steps", spec.skip_steps if skipped is None else skipped),
         ("--sync", "" if spec.sync == JobSpec(spec.name).sync else spec.sync),

@@ -10,7 +10,7 @@ import grpc
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed, wait_random
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
-from orch_core.network.calls import channel, met_other_job, met_plain_server
+from orch_core.network.calls import channel, is_plaintext_server_error, is_wrong_token_error
 from orch_core.network.hosts import leaves_host
 from orch_core.timeouts import scaled
 from orch_runtime.rpc import wire
@@ -214,9 +214,9 @@ def _refusal(address: str, error: grpc.RpcError) -> str:
 
     Another job's coordinator on another host counts as absent, because this job's may have moved from there.
     """
-    if _code(error) is grpc.StatusCode.UNAUTHENTICATED or (met_other_job(error) and not leaves_host(address)):
+    if _code(error) is grpc.StatusCode.UNAUTHENTICATED or (is_wrong_token_error(error) and not leaves_host(address)):
         return "the coordinators refuse the token: use the job.json of the job that runs there"
-    return f"the coordinator at {address} {EARLIER_RELEASE}" if met_plain_server(error) else ""
+    return f"the coordinator at {address} {EARLIER_RELEASE}" if is_plaintext_server_error(error) else ""
 
 
 def _no_answer_error(

@@ -31,9 +31,9 @@ import grpc.aio
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_never, wait_exponential, wait_random
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError
-from orch_core.contracts.status import Status
-from orch_core.network.calls import aio_channel, met_other_job
-from orch_core.network.hosts import read_list
+from orch_core.network.calls import aio_channel, is_wrong_token_error
+from orch_core.network.hosts import read_addresses
+from orch_runtime.messages.status import Status
 from orch_runtime.protocol.leader.failure_detector import LARGE_JOB_SILENCE_S
 from orch_runtime.protocol.leader.log_recovery import Mark, knows, mark
 from orch_runtime.rpc import wire
@@ -125,7 +125,9 @@ class LeaderStream:
         self.has_forgotten = False  # the leader lacks a cluster state that this stream received earlier
         self._order = deque(addresses)  # in which they are asked
         self._token, self._tls_token = token, tls_token
-        self._look = whereabouts if callable(whereabouts) else partial(read_list, whereabouts) if whereabouts else None
+        self._look = (
+            whereabouts if callable(whereabouts) else partial(read_addresses, whereabouts) if whereabouts else None
+        )
         self._reading: asyncio.Future[Sequence[str]] | None = None  # a pending call of `_look`, in a thread
         self._looked_up = {*addresses}  # its last result, which may be older than what the leader has sent since
         self._who = who
@@ -272,7 +274,7 @@ class LeaderStream:
                     answer = await _read(call)
             except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
                 logger.debug("event=coordinator-failed who=%s address=%s error=%r", self._who, address, _cause(error))
-                if isinstance(error, grpc.RpcError) and met_other_job(error) and not self._has_met_other_job:
+                if isinstance(error, grpc.RpcError) and is_wrong_token_error(error) and not self._has_met_other_job:
                     self._has_met_other_job = True
                     logger.warning("event=token-refused who=%s address=%s", self._who, address)
                 return Redirect("")

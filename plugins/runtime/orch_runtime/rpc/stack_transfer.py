@@ -7,8 +7,8 @@ import grpc
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.stack_messages import HostStacks
 from orch_core.network.calls import aio_channel
+from orch_runtime.messages.stacks import HostStacks
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import grpc
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network.calls import aio_channel, met_plain_server
+from orch_core.network.calls import aio_channel, is_plaintext_server_error
 from orch_core.network.hosts import leaves_host
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
@@ -45,7 +45,7 @@ async def _probe(address: str, token: str, tls_token: str, who: str) -> str:
             stub = control_pb2_grpc.CoordinatorStub(channel)
             await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=PROBE_S)
     except grpc.aio.AioRpcError as error:
-        if met_plain_server(error):
+        if is_plaintext_server_error(error):
             return f"the coordinator at {address} {EARLIER_RELEASE}"
         if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
             if not leaves_host(address):

@@ -7,8 +7,8 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Term
-from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_core.network.hosts import leaves_host
+from orch_runtime.messages.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.rpc.v1 import control_pb2 as pb
 
 VERSION = 1

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
 from orch_core.contracts import codec
-from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, too_few_devices
+from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, HostDevices, too_few_devices
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local import local_ranks
 from orch_runtime.worker import accelerator, device_check, device_errors, device_selection, script_errors
@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 class DeviceGuard:
     """The owner of the device of the worker with local index `slot`. Call `select` before any thread starts."""
 
-    def __init__(self, slot: int, brief: DeviceBrief, environment: MutableMapping[str, str]) -> None:
+    def __init__(self, slot: int, brief: HostDevices, environment: MutableMapping[str, str]) -> None:
         self._slot, self._brief, self._environment = slot, brief, environment
         self._report = DeviceReport()
         self._kind: str | None = None  # of the selected device

@@ -8,9 +8,9 @@ from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Note
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.messages.status import CrashNote
 from orch_runtime.protocol.worker.fingerprints import SEPARATOR
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
@@ -82,7 +82,7 @@ class Reporter:
         if self._guard is not None and step is not None:
             self._guard.computes(step)
         if self._notes is not None:
-            self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
+            self._notes.write(None if step is None else CrashNote(step, shard, tuple(samples)))
 
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)

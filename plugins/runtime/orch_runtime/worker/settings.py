@@ -9,7 +9,7 @@ from pathlib import Path
 
 from orch_core.contracts import codec, device_messages, rollback
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
-from orch_core.contracts.device_messages import DeviceBrief
+from orch_core.contracts.device_messages import HostDevices
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, process_name, slot_and_incarnation, worker_id
@@ -38,7 +38,7 @@ class WorkerSettings:
     summary: Path | None = None  # where to write the summary under plain Python
     started_at: float = field(default_factory=time.time)
     exit_report: str = ""  # the path of the file for a last report to the agent
-    devices: DeviceBrief = field(default_factory=DeviceBrief)
+    devices: HostDevices = field(default_factory=HostDevices)
     local_rank: int = 0  # among the processes of this worker
     local_address: str = ""  # where they meet
     curves: str = ""  # the address of the buffer through which the agent receives logged values
@@ -80,7 +80,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         slot_and_incarnation(worker)
         folder = Path(environment["ORCH_JOB_FOLDER"])
         job = codec.decode(JobFile, (folder / "job.json").read_bytes())
-        brief = codec.decode(DeviceBrief, environment.get(device_messages.VARIABLE, "{}"))
+        brief = codec.decode(HostDevices, environment.get(device_messages.VARIABLE, "{}"))
     except (KeyError, ValueError, OSError, MalformedMessage) as error:
         raise ConfigurationError(
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "

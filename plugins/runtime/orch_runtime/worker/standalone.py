@@ -7,8 +7,8 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMem
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Progress
 from orch_core.filesystem import write_atomically
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.job_summary import summarize, summary_json
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.stepper import Instructions

@@ -8,8 +8,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
-from orch_core.contracts.status import ProcessState
-from orch_runtime.api.rules import LOST_S, SILENCE_S, Observed
+from orch_runtime.api.rules import LOST_S, SILENCE_S, Observed, ProcessState
 from orch_torchrun.reports import HostReport, RankReport, decode_report
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of

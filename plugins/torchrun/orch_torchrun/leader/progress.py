@@ -5,8 +5,7 @@ from dataclasses import replace
 from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Slot
 from orch_core.contracts.ids import GlobalStep, SlotId
-from orch_core.contracts.status import Progress, WorkerProgress
-from orch_runtime.api.rules import Observed, heard_agents, how_it_ended
+from orch_runtime.api.rules import Observed, Progress, WorkerProgress, heard_agents, how_it_ended
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport
 

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from itertools import cycle
 from typing import Final
 
-from orch_dashboard_panel.pages.content import history, training
+from orch_dashboard_panel.pages.content import training
 from orch_dashboard_panel.pages.content.colors import BLUE, EVALUATIONS, LIME, RED, VIOLET
-from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unseen
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, no_script_data_reason, shared
 from orch_dashboard_panel.pages.content.units import count
 from orch_dashboard_panel.runs.series import CLOCK, STEP, Floats, Trace, TraceMark
 from orch_jobs.curve_table import EVALUATED
 
-MARK_COLORS: Final = {"failure": RED, "resume": VIOLET, "checkpoint": LIME}
+MARK_COLORS: Final = {"incident": RED, "resume": VIOLET, "checkpoint": LIME}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,13 @@ class Traces:
 
 @shared
 def loss(job: JobView) -> Traces:
-    """Return the training loss with marks for failures, resumes and checkpoints, and the losses of evaluations."""
+    """Return the training loss with marks for incidents, resumes and checkpoints, and the losses of evaluations."""
     axis, points = _points(job)
     shown = [Trace(name, *points[name], BLUE, marks=[*_marks(job, axis)]) for name in _loss_names(job)[:1]]
     if not (shown := shown + _evaluations(job, of_losses=True)):
-        raise Missing(unseen(job, "loss", "No loss has been logged. A script logs it with run.log(loss=loss)."))
+        raise Missing(
+            no_script_data_reason(job, "loss", "No loss has been logged. A script logs it with run.log(loss=loss).")
+        )
     return Traces(axis, shown)
 
 
@@ -70,7 +72,7 @@ def _evaluations(job: JobView, *, of_losses: bool) -> list[Trace]:
 def _marks(job: JobView, axis: str) -> Iterator[TraceMark]:
     saves, incidents, runs = (job.history[kind] for kind in ("checkpoints", "incidents", "runs"))
     found = [("checkpoint", one["step"], one["at"], f"checkpoint of step {count(one['step'])}") for one in saves]
-    found += [("failure", one["step"], one["at"], one["text"]) for one in incidents if one["kind"] in history.SEVERE]
+    found += [("incident", one["step"], one["at"], one["text"]) for one in incidents]
     found += [("resume", one["first_step"], one["started_at"], f"run {one['number']} begins") for one in runs[1:]]
     for kind, step, at_s, text in found:
         if step is not None and (axis == STEP or at_s >= job.start_s):

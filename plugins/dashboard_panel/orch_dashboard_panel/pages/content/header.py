@@ -5,7 +5,7 @@ from pathlib import PurePath
 
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared
 from orch_dashboard_panel.pages.content.markup import Html, bold, colored, el, join, link, remedy
-from orch_dashboard_panel.pages.content.units import DASH, lasted, moment
+from orch_dashboard_panel.pages.content.units import DASH, format_duration, moment
 
 
 def verdict(job: JobView) -> tuple[str, str]:
@@ -65,7 +65,7 @@ def _problems(job: JobView) -> Iterator[tuple[str, str, str]]:
     status, rest = job.status, "Its history and its curves are shown."
     if not job.is_over:
         if received_s := status.get("received_s"):
-            age = lasted(round(job.now_s - received_s))
+            age = format_duration(round(job.now_s - received_s))
             yield f"The job's status is {age} old.", f"To see why: orch status --job {status['job']}", "warn"
         hue = "bad" if job.progress["state"] == "stalled" else "warn"
         if job.progress["state"] in ("stalled", "unknown"):

@@ -8,8 +8,8 @@ from orch_dashboard_panel.pages.content.job_view import JobView, Json, current, 
 from orch_dashboard_panel.pages.content.units import slot
 
 SILENT_S = 2.0  # the leader's threshold
-SAME_S = 0.001
-NOTICED_S = 15.0  # a new leader reports a dead coordinator as silent within this time
+TIME_TOLERANCE_S = 0.001
+DETECTION_S = 15.0  # a new leader reports a dead coordinator as silent within this time
 LOSSES: Final = frozenset({"worker-lost", "host-lost", "coordinator-lost"})
 SEVERE: Final = LOSSES | {"no-leader", "job-killed", "job-failed"}
 
@@ -64,8 +64,8 @@ def incident_of(job: JobView, event: Json) -> Json | None:
             return attributes.get("orch.view") in one["views"]
         if name == EventKind.DIED.log_name:
             return attributes.get("orch.worker") in one["workers"]
-        has_healed = name == EventKind.HEALED.log_name and abs((one["ended_at"] or 0) - at_s) < SAME_S
-        return bool(has_healed or abs(one["at"] - at_s) < SAME_S)
+        has_healed = name == EventKind.HEALED.log_name and abs((one["ended_at"] or 0) - at_s) < TIME_TOLERANCE_S
+        return bool(has_healed or abs(one["at"] - at_s) < TIME_TOLERANCE_S)
 
     run = run_at(job, at_s).get("number")
     found = [one for one in job.history["incidents"] if one["run"] == run and matches(one)]
@@ -96,8 +96,8 @@ def partitions(job: JobView) -> list[Json]:
     losses = [one for one in job.history["incidents"] if one["kind"] in LOSSES and one["cause"] != "silence"]
 
     def explains(loss: Json, partition: Json) -> bool:
-        until_s = (loss["ended_at"] or end_of(job, run_at(job, loss["at"]))) + NOTICED_S
-        is_during = loss["at"] - SAME_S <= partition["since_s"] <= until_s
+        until_s = (loss["ended_at"] or end_of(job, run_at(job, loss["at"]))) + DETECTION_S
+        is_during = loss["at"] - TIME_TOLERANCE_S <= partition["since_s"] <= until_s
         return bool(is_during and {*loss["coordinators"], *map(slot, loss["workers"])} & {*partition["ends"]})
 
     return [one for one in job.fetch("reach")["partitions"] if not any(explains(loss, one) for loss in losses)]

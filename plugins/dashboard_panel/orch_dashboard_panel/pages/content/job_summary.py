@@ -4,8 +4,28 @@ from typing import Final
 
 from orch_dashboard_panel.pages.content.colors import BLUE, JADE, ORANGE, RED, VIOLET, YELLOW
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, dim, el, join, row, shares, swatch, table
-from orch_dashboard_panel.pages.content.units import count, is_known, lasted, listed, moment, percent, plural, short
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    bold,
+    dim,
+    el,
+    join,
+    row,
+    shares,
+    swatch,
+    table,
+)
+from orch_dashboard_panel.pages.content.units import (
+    count,
+    format_duration,
+    is_known,
+    listed,
+    moment,
+    percent,
+    plural,
+    short,
+)
 
 STORY_LIMIT = 12
 TIMES: Final = {  # label, color, explanation
@@ -23,22 +43,22 @@ def running_s(job: JobView) -> float:
 
 
 @shared
-def time_spent(job: JobView) -> Noted:
+def time_spent(job: JobView) -> CaptionedHtml:
     spent, parts, facts = job.history["time"], [], []
     if not (whole_s := running_s(job)):
         raise Missing("Nothing is known about the job's time yet.")
     for field, (label, color, meaning) in TIMES.items():
         amount = bold("0" if spent.get(field) == 0 else "unknown")
         if seconds := spent.get(field):
-            amount = join(bold(lasted(seconds)), f" {percent(seconds / whole_s)}")
+            amount = join(bold(format_duration(seconds)), f" {percent(seconds / whole_s)}")
             parts.append((label, color, seconds / whole_s))
         facts.append(el("span", swatch(color), f"{label} ", amount, title=meaning))
-    note = f"{lasted(whole_s)} in {plural(job.history['counts']['runs'], 'run')}"
+    note = f"{format_duration(whole_s)} in {plural(job.history['counts']['runs'], 'run')}"
     if spent.get("between_runs_s"):
-        note += f", and {lasted(spent['between_runs_s'])} between them"
+        note += f", and {format_duration(spent['between_runs_s'])} between them"
     if spent.get("unknown_s"):
-        note += f"; nothing is known about the last {lasted(spent['unknown_s'])}"
-    return Noted(el("div.time", shares(parts), el("div.facts", *facts)), note)
+        note += f"; nothing is known about the last {format_duration(spent['unknown_s'])}"
+    return CaptionedHtml(el("div.time", shares(parts), el("div.facts", *facts)), note)
 
 
 def ending(job: JobView) -> Html | None:

@@ -175,7 +175,7 @@ def current(job: JobView, metric: str) -> list[Line]:
     return [line for line in job.metric(metric) if job.now_s - line.x[-1] < FRESH_S]
 
 
-def unmeasured(job: JobView, otherwise: str, if_over: str = "No telemetry of this period is stored.") -> str:
+def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemetry of this period is stored.") -> str:
     """Return why a card that needs telemetry is empty. `otherwise` applies to a running job that sends telemetry."""
     return {
         "off": "Not measured: the job was started without --dashboard.",
@@ -183,12 +183,12 @@ def unmeasured(job: JobView, otherwise: str, if_over: str = "No telemetry of thi
     }.get(job.status["telemetry"], if_over if job.is_over else otherwise)
 
 
-def unseen(job: JobView, what: str, otherwise: str) -> str:
+def no_script_data_reason(job: JobView, what: str, otherwise: str) -> str:
     """Return why a card about the script is empty. Under `orch torchrun` the script trains by itself."""
     return f"orch {job.status['mode']} does not see the script's {what}." if job.status.get("mode") else otherwise
 
 
-def no_workers(job: JobView, otherwise: str = "The job has not reported any workers yet.") -> str:
+def no_workers_reason(job: JobView, otherwise: str = "The job has not reported any workers yet.") -> str:
     """Return why a card about the present workers is empty."""
     if job.is_over:
         return "The job is over: its workers have ended."

@@ -9,7 +9,7 @@ from orch_dashboard_panel.pages.content.colors import GREEN, VIOLET
 from orch_dashboard_panel.pages.content.job_summary import running_s
 from orch_dashboard_panel.pages.content.job_view import JobView, current, shared
 from orch_dashboard_panel.pages.content.markup import Html, el, figure
-from orch_dashboard_panel.pages.content.units import DASH, count, is_known, lasted, plural, short, size
+from orch_dashboard_panel.pages.content.units import DASH, count, format_duration, is_known, plural, short, size
 from orch_dashboard_panel.series_buffers import Floats
 
 OUTDATED_S = 15.0  # for the measured throughput, after which the status has a better one
@@ -34,12 +34,13 @@ def _step(job: JobView) -> Html:
     step = max([status.get("step") or 0, *reported]) or (0 if state and not _is_idle(job) else None)
     if state == "stalled":
         pace = (
-            f"no step for {'at least ' if job.progress.get('is_lower_bound') else ''}{lasted(job.progress['idle_s'])}"
+            f"no step for {'at least ' if job.progress.get('is_lower_bound') else ''}"
+            f"{format_duration(job.progress['idle_s'])}"
         )
     elif state == "unknown":
-        pace = "last known" if status.get("age_s") is None else f"as of {lasted(status['age_s'])} ago"
+        pace = "last known" if status.get("age_s") is None else f"as of {format_duration(status['age_s'])} ago"
     elif status.get("steps_per_s"):
-        left = f", {lasted(status['remaining_s'])} left" if is_known(status.get("remaining_s")) else ""
+        left = f", {format_duration(status['remaining_s'])} left" if is_known(status.get("remaining_s")) else ""
         pace = f"{short(status['steps_per_s'])} steps/s{left}"
     else:
         pace = "at the end" if job.is_over else state or "unknown"
@@ -74,16 +75,16 @@ def _throughput(job: JobView) -> Html:
 def _step_time(job: JobView) -> Html:
     if len(took_s := steps.newest(job).took_s[-120:]):
         note = "of the last steps" if _is_idle(job) else "slowest worker"
-        return figure("step time p50", lasted(float(np.median(took_s))), note, spark=_spark(took_s, VIOLET))
+        return figure("step time p50", format_duration(float(np.median(took_s))), note, spark=_spark(took_s, VIOLET))
     usual_s = job.progress.get("usual_step_s") or 1 / (job.status.get("steps_per_s") or math.nan)
-    return figure("step time", lasted(usual_s), "of a usual step" if is_known(usual_s) else "not measured")
+    return figure("step time", format_duration(usual_s), "of a usual step" if is_known(usual_s) else "not measured")
 
 
 def _goodput(job: JobView) -> Html:
     training_s = job.history["time"].get("training_s")
     if training_s is None or not running_s(job) or job.progress["state"] == "unknown":
         return figure("goodput", DASH, "unknown")
-    return figure("goodput", f"{100 * training_s / running_s(job):.1f} %", "of the runs' time is training")
+    return figure("goodput", f"{100 * training_s / running_s(job):.1f} %", "of the time is training")
 
 
 def _workers(job: JobView) -> Html:
@@ -105,7 +106,7 @@ def _incidents(job: JobView) -> Html:
     counts, incidents = job.history["counts"], job.history["incidents"]
     if not incidents:
         return figure("incidents", count(counts.get("incidents")), "none recorded" if counts else "unknown")
-    ago = lasted(max(1, round(job.now_s - incidents[-1]["at"])))
+    ago = format_duration(max(1, round(job.now_s - incidents[-1]["at"])))
     note = f"{plural(counts['lost_steps'], 'step')} {'repeated' if job.is_over else f'lost; last {ago} ago'}"
     is_open = not job.is_over and any(one["is_open"] for one in incidents)
     return figure("incidents", count(counts["incidents"]), note, warns=is_open)
@@ -126,7 +127,7 @@ def _checkpoint(job: JobView) -> Html:
         for name in ("size", "interval")
     )
     note = f"step {count(newest['step'])}{f', {size(stored)}' if stored > 0 else ''}"
-    return figure("checkpoint age", lasted(age_s), note, warns=age_s > OVERDUE * interval_s)
+    return figure("checkpoint age", format_duration(age_s), note, warns=age_s > OVERDUE * interval_s)
 
 
 def _spark(values: Floats, color: str) -> Html:

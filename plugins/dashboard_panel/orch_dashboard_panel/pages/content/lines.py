@@ -9,7 +9,7 @@ from typing import Any, Final
 import numpy as np
 
 from orch_dashboard_panel.pages.content.colors import BLUE, GREEN, LINES, ORANGE, YELLOW
-from orch_dashboard_panel.pages.content.job_view import FRESH_S, JobView, Line, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.job_view import FRESH_S, JobView, Line, Missing, no_telemetry_reason, shared
 from orch_dashboard_panel.pages.content.markers import Marker
 from orch_dashboard_panel.pages.content.units import natural, slot
 from orch_dashboard_panel.runs.series import Floats, drawable, outline
@@ -106,7 +106,7 @@ def rate(counter: Line) -> Line:
     return replace(counter, x=counter.x[1:][kept], y=rates[kept])
 
 
-def total_rate(counters: Sequence[Line], least_s: float) -> Line:
+def total_rate(counters: Sequence[Line], min_s: float) -> Line:
     """Return the increase per second of the sum of `counters`, which report at different times.
 
     A sum of their mean rates would count a dead worker beside those that have taken over its samples.
@@ -114,8 +114,8 @@ def total_rate(counters: Sequence[Line], least_s: float) -> Line:
     if not (counters := [replace(c, x=c.x[c.y > 0], y=c.y[c.y > 0]) for c in counters if (c.y > 0).sum() > 1]):
         return Line("", np.empty(0), np.empty(0))
     first, last = (np.array([counter.x[end] for counter in counters]) for end in (0, -1))
-    start_s, end_s = first[first < first.min() + least_s].max(), last[last > last.max() - FRESH_S].min()
-    apart_s = _bucket_s(end_s - start_s, least_s)
+    start_s, end_s = first[first < first.min() + min_s].max(), last[last > last.max() - FRESH_S].min()
+    apart_s = _bucket_s(end_s - start_s, min_s)
     edges = np.unique(np.arange(start_s // apart_s * apart_s, end_s + apart_s, apart_s).clip(start_s, end_s))
     sums = []  # (counters, 2, buckets): the increase, and the time that reports cover
     for counter in counters:
@@ -127,19 +127,19 @@ def total_rate(counters: Sequence[Line], least_s: float) -> Line:
     return Line("", edges[1:][kept], increase[kept] / covered_s[kept])
 
 
-def _bucket_s(period_s: float, least_s: float) -> float:
+def _bucket_s(period_s: float, min_s: float) -> float:
     """Return the width of buckets as a power of two, so that they stay the same while the period grows."""
-    return max(least_s, float(2 ** np.ceil(np.log2(max(1, period_s) / BUCKETS))))
+    return max(min_s, float(2 ** np.ceil(np.log2(max(1, period_s) / BUCKETS))))
 
 
-def bucketed(lines: Sequence[Line], least_s: float) -> tuple[Floats, Floats]:
+def bucketed(lines: Sequence[Line], min_s: float) -> tuple[Floats, Floats]:
     """Return the times of the buckets that have values, and each line's mean in them, or NaN: (lines, buckets)."""
     x, y = (np.concatenate([[], *(getattr(line, axis) for line in lines)]) for axis in "xy")
     owners, known = np.repeat(np.arange(len(lines)), [len(line.x) for line in lines]), np.isfinite(y)
     if not known.any():
         return np.empty(0), np.empty((1, 0))
     x, y = x[known], y[known]
-    used, buckets = np.unique(x // _bucket_s(np.ptp(x), least_s), return_inverse=True)
+    used, buckets = np.unique(x // _bucket_s(np.ptp(x), min_s), return_inverse=True)
     cells, size = owners[known] * len(used) + buckets, len(lines) * len(used)
     with np.errstate(invalid="ignore"):
         means = np.bincount(cells, y, size) / np.bincount(cells, None, size)
@@ -178,7 +178,7 @@ def of_metric(job: JobView, metric: str, naming: Naming = process, factor: float
         shown = _summary(series, job.fetch("hosts")["highest"].get(metric))
     else:
         shown = extremes(merged(map(rate, series) if metric.endswith(".io") else series, naming))
-    absent = unmeasured(job, "No values have arrived in this period.")
+    absent = no_telemetry_reason(job, "No values have arrived in this period.")
     return over_time(job, [replace(line, y=factor * line.y) for line in shown], absent, from_zero=True)
 
 

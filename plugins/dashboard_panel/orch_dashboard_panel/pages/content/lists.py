@@ -9,8 +9,20 @@ from urllib.parse import quote
 from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.pages.content import history
 from orch_dashboard_panel.pages.content.colors import SEVERITY_HUES
-from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared, unmeasured
-from orch_dashboard_panel.pages.content.markup import Html, Noted, action, bold, el, join, link, remedy, row, table, tag
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, no_telemetry_reason, shared
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    action,
+    bold,
+    el,
+    join,
+    link,
+    remedy,
+    row,
+    table,
+    tag,
+)
 from orch_dashboard_panel.pages.content.units import when
 
 ALERTS_LIMIT = 8  # of one rule, in a large job
@@ -20,7 +32,7 @@ ACTOR = "the dashboard"
 
 
 @shared
-def active_alerts(job: JobView) -> Noted:
+def active_alerts(job: JobView) -> CaptionedHtml:
     seen, rows = Counter[str](), []
     for alert in job.fetch("alerts"):
         if alert["state"] == "firing" or not job.is_over:
@@ -29,11 +41,11 @@ def active_alerts(job: JobView) -> Noted:
                 rows.append(_alert(job, alert))
     if not rows:
         raise Missing(
-            unmeasured(job, "No rule has found a problem.", "The stored telemetry shows no alert at the end.")
+            no_telemetry_reason(job, "No rule has found a problem.", "The stored telemetry shows no alert at the end.")
         )
     more = {name: total - ALERTS_LIMIT for name, total in seen.items() if total > ALERTS_LIMIT}
     rows += [el("p.none", f"and {total} more of {name}: api/v1/alerts lists all") for name, total in more.items()]
-    return Noted(join(*rows), "at the end" if job.is_over else "active now")
+    return CaptionedHtml(join(*rows), "at the end" if job.is_over else "active now")
 
 
 def _alert(job: JobView, alert: Json) -> Html:
@@ -65,7 +77,9 @@ def insights(job: JobView) -> Html:
         rows.append(el("div.row.insight", top, el("p", one["evidence"]), gain, advice))
     if not rows:
         none = "No advice: nothing that was {} calls for a change."
-        raise Missing(unmeasured(job, none.format("measured so far"), none.format("stored of the job's last minutes")))
+        raise Missing(
+            no_telemetry_reason(job, none.format("measured so far"), none.format("stored of the job's last minutes"))
+        )
     return join(*rows)
 
 

@@ -10,7 +10,7 @@ from orch_dashboard_panel.pages.content.job_view import JobView, shared
 from orch_dashboard_panel.pages.content.units import listed
 
 ROWS = 4
-APART = 4  # pixels between a flag's line and its label
+LABEL_GAP = 4  # pixels between a flag's line and its label
 EVENTS: Final = {
     EventKind.LEADER.log_name: ("new leader", "leader"),
     EventKind.SCALE.log_name: ("scaled", "info"),
@@ -49,7 +49,7 @@ def placed(markers: Sequence[Marker], start_s: float, end_s: float, width: int) 
     taken: list[list[tuple[float, float]]] = [[] for _ in range(ROWS)]
     found = {}
     for marker in sorted(markers, key=lambda one: (one.rank, -one.at_s)):
-        x, size = width * (marker.at_s - start_s) / (end_s - start_s), pixels(marker.label) + APART
+        x, size = width * (marker.at_s - start_s) / (end_s - start_s), pixels(marker.label) + LABEL_GAP
         for row, (side, left, right) in product(range(ROWS), (("left", x, x + size), ("right", x - size, x))):
             if left >= 0 and right <= width and not any(a < right and left < b for a, b in taken[row]):
                 taken[row].append((left, right))

@@ -15,7 +15,7 @@ class Html(str):
     """Markup in which all text has been escaped. Any operation of `str` turns it into plain text again."""
 
 
-class Noted(NamedTuple):
+class CaptionedHtml(NamedTuple):
     """The content of a card, and a remark for its heading."""
 
     body: Html

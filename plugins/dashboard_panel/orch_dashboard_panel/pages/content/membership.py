@@ -14,7 +14,7 @@ from orch_dashboard_panel.pages.content import history, lines
 from orch_dashboard_panel.pages.content.colors import AMBER, GREY, JADE, ORANGE, RED, VIOLET
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Line, Missing, shared
 from orch_dashboard_panel.pages.content.timelines import TALL, Bars
-from orch_dashboard_panel.pages.content.units import lasted, natural, slot
+from orch_dashboard_panel.pages.content.units import format_duration, natural, slot
 from orch_dashboard_panel.series_buffers import Floats
 
 GAP_S = 4.5  # coordinators export at least every three seconds
@@ -25,7 +25,7 @@ STATES: Final = {"member": JADE, "paused": ORANGE, "away": RED, "cut off": AMBER
 STATES.update(coordinator="#3f5c7a", leader=VIOLET)
 
 
-class Stay(NamedTuple):
+class Interval(NamedTuple):
     row: str
     state: str
     since_s: float
@@ -39,38 +39,48 @@ def lanes(job: JobView) -> Bars:
     runs = job.history["runs"]
     start_s = max(job.start_s, runs[0]["started_at"] if runs else 0)
 
-    def visible(stays: Iterable[Stay]) -> list[Stay]:
-        return [stay for stay in stays if stay.until_s > max(stay.since_s, start_s)]
+    def visible(intervals: Iterable[Interval]) -> list[Interval]:
+        return [interval for interval in intervals if interval.until_s > max(interval.since_s, start_s)]
 
-    members, cuts = visible(stay for run in runs for stay in _members(job, run)), visible(_cuts(job))
-    replicas = visible(stay for run in runs for stay in _coordinators(job, run))
+    members, cuts = visible(interval for run in runs for interval in _members(job, run)), visible(_cuts(job))
+    replicas = visible(interval for run in runs for interval in _coordinators(job, run))
     workers, note = _chosen(job, members, cuts)
-    rows = [*workers, *sorted({stay.row for stay in replicas}, key=natural)]
-    own = [stay for stay in members if stay.row in workers]
-    stays = [*own, *visible(_interruptions(job, own)), *replicas, *(cut for cut in cuts if cut.row in rows)]
-    if not stays:
+    rows = [*workers, *sorted({interval.row for interval in replicas}, key=natural)]
+    own = [interval for interval in members if interval.row in workers]
+    intervals = [*own, *visible(_interruptions(job, own)), *replicas, *(cut for cut in cuts if cut.row in rows)]
+    if not intervals:
         raise Missing(f"No worker was {'away or cut off' if members else 'a member'} in this period.")
     bars = [
-        (row, max(since_s, start_s), until_s, STATES[state], f"{who or row}: {state} for {lasted(until_s - since_s)}")
-        for row, state, since_s, until_s, who, _ in stays
+        (
+            row,
+            max(since_s, start_s),
+            until_s,
+            STATES[state],
+            f"{who or row}: {state} for {format_duration(until_s - since_s)}",
+        )
+        for row, state, since_s, until_s, who, _ in intervals
     ]
-    tall = [TALL / 3 if stay.state == "cut off" else TALL for stay in stays]
-    words = {index: stay.word for index, stay in enumerate(stays) if stay.word}
-    legend = [(state, color) for state, color in STATES.items() if any(stay.state == state for stay in stays)]
+    tall = [TALL / 3 if interval.state == "cut off" else TALL for interval in intervals]
+    words = {index: interval.word for index, interval in enumerate(intervals) if interval.word}
+    legend = [
+        (state, color) for state, color in STATES.items() if any(interval.state == state for interval in intervals)
+    ]
     return Bars.of(rows, start_s, job.now_s, bars, tall=tall, words=words, legend=legend, note=note)
 
 
-def _chosen(job: JobView, members: Sequence[Stay], cuts: Sequence[Stay]) -> tuple[list[str], str]:
+def _chosen(job: JobView, members: Sequence[Interval], cuts: Sequence[Interval]) -> tuple[list[str], str]:
     """Choose the workers' rows. In a large job, only the slots that were away or cut off have one."""
-    slots = {stay.row for stay in members}
-    troubled = [stay for stay in (*members, *cuts) if stay.state != "member" and stay.row in slots]
-    ranked = [stay.row for stay in sorted(troubled, key=lambda stay: (-stay.since_s, natural(stay.row)))]
+    slots = {interval.row for interval in members}
+    affected = [interval for interval in (*members, *cuts) if interval.state != "member" and interval.row in slots]
+    ranked = [
+        interval.row for interval in sorted(affected, key=lambda interval: (-interval.since_s, natural(interval.row)))
+    ]
     rows = [*dict.fromkeys(ranked if job.is_large else ranked + sorted(slots, key=natural))][:WORKERS_LIMIT]
     note = f"{len(rows)} of {len(slots)} workers; {'only' if job.is_large else 'first'} those that were away or cut off"
     return sorted(rows, key=natural), note if len(rows) < len(slots) else ""
 
 
-def _members(job: JobView, run: Json) -> Iterator[Stay]:
+def _members(job: JobView, run: Json) -> Iterator[Interval]:
     """Yield a stay for each member of a run, and one for each period in which its slot was empty after a failure."""
     end_s = history.end_of(job, run)
     losses = [one for one in job.history["incidents"] if one["run"] == run["number"] and one["kind"] in history.LOSSES]
@@ -85,31 +95,33 @@ def _members(job: JobView, run: Json) -> Iterator[Stay]:
     replaced: dict[str, float] = {}
     for since_s, until_s, who, has_failed in sorted(periods, reverse=True):
         left_s = max(since_s, min(until_s, lost.get(who, until_s)))  # without survivors, no view follows a death
-        yield Stay(slot(who), "member", since_s, left_s, who)
+        yield Interval(slot(who), "member", since_s, left_s, who)
         if has_failed or who in lost:
-            yield Stay(slot(who), "away", left_s, replaced.get(slot(who), end_s))
+            yield Interval(slot(who), "away", left_s, replaced.get(slot(who), end_s))
         replaced[slot(who)] = since_s
 
 
-def _interruptions(job: JobView, stays: Sequence[Stay]) -> Iterator[Stay]:
+def _interruptions(job: JobView, intervals: Sequence[Interval]) -> Iterator[Interval]:
     """Yield the periods in which a member did not train, or in which nothing was known about it."""
     ends = [event for event in job.events if event["name"] in PAUSE_ENDS and event["at_s"] > job.start_s]
     pauses = [("paused", end["at_s"] - end["attributes"].get("orch.took_s", 0), end["at_s"]) for end in ends]
     if job.progress["state"] == "stalled":
         pauses.append(("paused", job.now_s - job.progress["idle_s"], job.now_s))
-    for stay in (stay for stay in stays if stay.state == "member"):
-        silence = "no report", history.silent_since(job).get(stay.who, math.inf), job.now_s
+    for interval in (interval for interval in intervals if interval.state == "member"):
+        silence = "no report", history.silent_since(job).get(interval.who, math.inf), job.now_s
         for state, since_s, until_s in (*pauses, silence):
-            yield Stay(stay.row, state, max(stay.since_s, since_s), min(stay.until_s, until_s), stay.who)
+            yield Interval(
+                interval.row, state, max(interval.since_s, since_s), min(interval.until_s, until_s), interval.who
+            )
 
 
-def _cuts(job: JobView) -> Iterator[Stay]:
+def _cuts(job: JobView) -> Iterator[Interval]:
     for one in history.partitions(job):
         until_s = min(one["healed_s"] or math.inf, history.end_of(job, history.run_at(job, one["since_s"])))
-        yield from (Stay(end, "cut off", one["since_s"], until_s, " and ".join(one["ends"])) for end in one["ends"])
+        yield from (Interval(end, "cut off", one["since_s"], until_s, " and ".join(one["ends"])) for end in one["ends"])
 
 
-def _coordinators(job: JobView, run: Json) -> Iterator[Stay]:
+def _coordinators(job: JobView, run: Json) -> Iterator[Interval]:
     """Yield the coordinators' stays. A busy process exports nothing, so one is away only after an incident."""
     end_s = history.end_of(job, run)
     present = () if job.is_over or run["ended_at"] else job.status.get("coordinators") or ()
@@ -124,14 +136,14 @@ def _coordinators(job: JobView, run: Json) -> Iterator[Stay]:
             lost_s = next((at for at in deaths if until_s <= at < back_s), back_s)
             is_alive = lost_s == end_s and name not in unreachable
             known_s = lost_s if lost_s - until_s < (LOST_S if is_alive else GAP_S) else until_s
-            yield Stay(name, "coordinator", since_s, known_s)
-            yield Stay(name, "no report", known_s, lost_s)
-            yield Stay(name, "away", lost_s, back_s)
+            yield Interval(name, "coordinator", since_s, known_s)
+            yield Interval(name, "no report", known_s, lost_s)
+            yield Interval(name, "away", lost_s, back_s)
         led = heartbeats[name].x if name in heartbeats else np.empty(0)
         led = led[(led >= run["started_at"]) & (led <= end_s)]
         for since_s, until_s, term in _stretches(led, terms.y[(np.searchsorted(terms.x, led + 0.1) - 1).clip(0)]):
             leads = until_s > end_s - GAP_S and name not in unreachable and not any(at >= until_s for at in deaths)
-            yield Stay(name, "leader", since_s, end_s if leads else until_s, word=f"term {term:.0f}")
+            yield Interval(name, "leader", since_s, end_s if leads else until_s, word=f"term {term:.0f}")
 
 
 @shared

@@ -7,9 +7,29 @@ from urllib.parse import quote
 
 from orch_dashboard_panel.pages.content import history, lines, markup
 from orch_dashboard_panel.pages.content.colors import LINES
-from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, current, no_workers, shared, unseen
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, colored, dim, el, join, number, row, table, tag
-from orch_dashboard_panel.pages.content.units import DASH, count, lasted, natural, percent, size
+from orch_dashboard_panel.pages.content.job_view import (
+    JobView,
+    Json,
+    Missing,
+    current,
+    no_script_data_reason,
+    no_workers_reason,
+    shared,
+)
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    bold,
+    colored,
+    dim,
+    el,
+    join,
+    number,
+    row,
+    table,
+    tag,
+)
+from orch_dashboard_panel.pages.content.units import DASH, count, format_duration, natural, percent, size
 
 HUES: Final = {"member": "ok", "leader": "leader", "follower": "text", "gone": "bad", "silent": "warn"}
 HUES.update(starting="info", ready="info", leaving="warn")
@@ -25,7 +45,7 @@ def shown_workers(job: JobView) -> list[Json]:
 
 
 @shared
-def workers(job: JobView) -> Noted:
+def workers(job: JobView) -> CaptionedHtml:
     ages = {line.labels.get("orch_worker"): line.y[-1] for line in current(job, "orch.worker.heartbeat.age")}
     owns, rows = any(one.get("owned_bytes") for one in shown_workers(job)), []
     for one in shown_workers(job):
@@ -35,14 +55,16 @@ def workers(job: JobView) -> Noted:
         cells = [" ".join(map(str, pids)), count(step), count(behind)]
         cells += [f"{one['pass_ms']:.1f} ms" if one.get("pass_ms") else DASH]
         cells += [f"{(one.get('owned_bytes') or 0) / 1e6:.1f} MB"] * owns
-        cells += [lasted(ages.get(one["id"]))] * (not job.is_large)
+        cells += [format_duration(ages.get(one["id"]))] * (not job.is_large)
         rows.append(row(bold(one["id"]), _state(state), dim(one["host"]), *map(number, cells), dim(one.get("doing"))))
     note = f"of {_chosen_host(job)}; click another host to see its workers" if job.is_large else ""
     if job.status.get("stale"):
         age_s = job.status.get("age_s")
-        note = f"no leader answers; {'their age is unknown' if age_s is None else f'as of {lasted(age_s)} ago'}"
+        note = (
+            f"no leader answers; {'their age is unknown' if age_s is None else f'as of {format_duration(age_s)} ago'}"
+        )
     heads = f"worker|state|host|pid|step|behind|pass|{'owns|' * owns}{'last heard|' * (not job.is_large)}doing"
-    return Noted(table(heads, rows, no_workers(job)), note)
+    return CaptionedHtml(table(heads, rows, no_workers_reason(job)), note)
 
 
 @shared
@@ -51,14 +73,16 @@ def coordinators(job: JobView) -> Html:
         raise Missing("The job is over: its coordinators have ended.")
     terms = {lines.process(line.labels): line.y[-1] for line in current(job, "orch.raft.term")}
     quorum = {lines.process(line.labels): bool(line.y[-1]) for line in current(job, "orch.raft.quorum")}
-    mute = {end for one in job.fetch("reach")["partitions"] if one["healed_s"] is None for end in one["ends"]}
+    partitioned = {end for one in job.fetch("reach")["partitions"] if one["healed_s"] is None for end in one["ends"]}
     rows = []
     for one in job.status.get("coordinators") or ():
         name, role = one["id"], one["role"]
         lag = count(_lag(job, name) if name in quorum else None)
         behind = number(lag, title="log entries that the leader has committed and this coordinator has not")
         majority = el("td", ANSWERS[quorum.get(name)], title="whether it can reach a majority of the coordinators")
-        answers = ANSWERS[False if name in mute or role == "unreachable" else None if role == "unknown" else True]
+        answers = ANSWERS[
+            False if name in partitioned or role == "unreachable" else None if role == "unknown" else True
+        ]
         where = dim(one.get("address")), number(one.get("pid") or DASH)
         rows.append(row(bold(name), _state(role), number(count(terms.get(name))), behind, majority, answers, *where))
     heads = "coordinator|role|term|behind|majority|answers|address|pid"
@@ -75,44 +99,49 @@ def _lag(job: JobView, name: str) -> float | None:
 
 
 @shared
-def shards(job: JobView) -> Noted:
+def shards(job: JobView) -> CaptionedHtml:
     if not (owners := sorted((shard, one["id"]) for one in shown_workers(job) for shard in one.get("shards") or ())):
-        raise Missing(no_workers(job, unseen(job, "shards", "No worker has reported its shards yet.")))
+        raise Missing(
+            no_workers_reason(job, no_script_data_reason(job, "shards", "No worker has reported its shards yet."))
+        )
     counts = Counter(who for _, who in owners)
     colors = dict(zip(sorted(counts, key=natural), cycle(LINES)))
     cells = [el("span.number", n, style=f"--c:{colors[who]}", title=f"shard {n}: {who}") for n, who in owners]
     keys = [el("span", markup.swatch(color), f"{who}: {counts[who]}") for who, color in colors.items()]
-    return Noted(join(el("div.grid", *cells), el("div.legend", *keys)), "on the chosen host" * job.is_large)
+    return CaptionedHtml(join(el("div.grid", *cells), el("div.legend", *keys)), "on the chosen host" * job.is_large)
 
 
 @shared
-def outliers(job: JobView) -> Noted | None:
+def outliers(job: JobView) -> CaptionedHtml | None:
     if not job.is_large:
         return None
     summary = job.fetch("hosts")
     rows = [
         row(_problem(x["problem"]), _link(x["host"]), bold(x["slots"]), dim(x["detail"])) for x in summary["outliers"]
     ]
-    absent = no_workers(job, "No worker is dead, joining, slow or often restarted.")
+    absent = no_workers_reason(job, "No worker is dead, joining, slow or often restarted.")
     note = ", ".join(f"{count(total)} {state}" for state, total in summary["states"].items())
-    return Noted(table("problem|host|workers|detail", rows, absent), note)
+    return CaptionedHtml(table("problem|host|workers|detail", rows, absent), note)
 
 
 @shared
-def hosts(job: JobView) -> Noted | None:
+def hosts(job: JobView) -> CaptionedHtml | None:
     if not job.is_large:
         return None
     summary, rows = job.fetch("hosts"), []
     for one in summary["hosts"]:
-        cells = [f"{one['members']}/{one['workers']}", lasted(one["pass_ms"] / 1000) if one["pass_ms"] else DASH]
+        cells = [
+            f"{one['members']}/{one['workers']}",
+            format_duration(one["pass_ms"] / 1000) if one["pass_ms"] else DASH,
+        ]
         cells += [percent(one["metrics"].get(f"system.{name}.utilization")) for name in ("cpu", "memory")]
         cells += [size(one["metrics"].get("hw.gpu.memory.usage"))]
         problems = join(*(_problem(word, f"{total} ") for word, total in one["problems"].items()))
         kind = "chosen" * (one["name"] == _chosen_host(job))
         rows.append(row(bold(_link(one["name"])), dim(one["slots"]), *map(number, cells), problems, kind=kind))
-    passes = ", ".join(f"{word} {lasted(ms / 1000)}" for word, ms in summary["pass_ms"].items())
-    body = table("host|slots|members|longest pass|CPU|memory|fullest GPU|problems", rows, no_workers(job))
-    return Noted(body, f"{len(rows)}, problems first{passes and f'; pass: {passes}'}")
+    passes = ", ".join(f"{word} {format_duration(ms / 1000)}" for word, ms in summary["pass_ms"].items())
+    body = table("host|slots|members|longest pass|CPU|memory|fullest GPU|problems", rows, no_workers_reason(job))
+    return CaptionedHtml(body, f"{len(rows)}, problems first{passes and f'; pass: {passes}'}")
 
 
 def _chosen_host(job: JobView) -> str:

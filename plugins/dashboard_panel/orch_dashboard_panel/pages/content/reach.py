@@ -4,18 +4,30 @@ from collections import Counter
 from typing import Final
 
 from orch_dashboard_panel.pages.content import history
-from orch_dashboard_panel.pages.content.job_view import JobView, Json, no_workers, shared
-from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, colored, dim, el, join, number, row, table, tag
-from orch_dashboard_panel.pages.content.units import DASH, lasted, natural, plural, when
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, no_workers_reason, shared
+from orch_dashboard_panel.pages.content.markup import (
+    CaptionedHtml,
+    Html,
+    bold,
+    colored,
+    dim,
+    el,
+    join,
+    number,
+    row,
+    table,
+    tag,
+)
+from orch_dashboard_panel.pages.content.units import DASH, format_duration, natural, plural, when
 
 NODES_LIMIT = 16
 SIGNS: Final = {"ok": ("✓", "receives from"), "cut": ("✕", "receives nothing from"), "unknown": ("?", "unknown")}
 
 
 @shared
-def connectivity(job: JobView) -> Noted:
+def connectivity(job: JobView) -> CaptionedHtml:
     reach, partitions = job.fetch("reach"), history.partitions(job)
-    matrix, note = el("p.none", no_workers(job, "Unknown, because no leader answers.")), ""
+    matrix, note = el("p.none", no_workers_reason(job, "Unknown, because no leader answers.")), ""
     if reach["nodes"] and not job.is_over:
         matrix, note = _matrix(reach), "no connection is known to be broken"
         if job.status.get("stale"):
@@ -27,7 +39,7 @@ def connectivity(job: JobView) -> Noted:
     listed = el("p.none", "No network partition has been recorded.")
     if partitions:
         listed = table("|between|since|lasted|what was seen", (_partition(job, one) for one in partitions))
-    return Noted(el("div.beside", el("div", matrix, id="reach"), el("div", listed, id="partitions")), note)
+    return CaptionedHtml(el("div.beside", el("div", matrix, id="reach"), el("div", listed, id="partitions")), note)
 
 
 def _matrix(reach: Json) -> Html:
@@ -56,7 +68,7 @@ def _matrix(reach: Json) -> Html:
 
 def _partition(job: JobView, one: Json) -> Html:
     if one["healed_s"] is not None:
-        state, took = tag("healed", "ok"), lasted(one["took_s"])
+        state, took = tag("healed", "ok"), format_duration(one["took_s"])
     elif job.is_over:
         state, took = tag("not healed", "dim"), DASH
     else:

@@ -8,7 +8,7 @@ import numpy as np
 
 from orch_dashboard_panel.pages.content import lines, markup
 from orch_dashboard_panel.pages.content.colors import STEP
-from orch_dashboard_panel.pages.content.job_view import JobView, Line, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.job_view import JobView, Line, Missing, no_telemetry_reason, shared
 from orch_dashboard_panel.pages.content.markup import Html, el, join, swatch
 from orch_dashboard_panel.pages.content.units import natural, percent, slot
 from orch_dashboard_panel.series_buffers import Floats
@@ -73,7 +73,7 @@ def slowest(job: JobView, workers: Iterable[str]) -> tuple[list[str], str]:
 def shares(job: JobView) -> Html:
     spent = {name: float(part[-200:].sum()) for name, part in newest(job).parts_s.items()}
     if not (whole := sum(spent.values())):
-        raise Missing(unmeasured(job, NO_STEP))
+        raise Missing(no_telemetry_reason(job, NO_STEP))
     useful = percent(1 - (spent.get("wait", 0) + spent.get("data", 0)) / whole)
     lead = join(el("span.big", useful), " ", el("small", "of a step is work, not waiting"))
     if job.status.get("mode"):
@@ -97,7 +97,7 @@ def phase_times(job: JobView) -> lines.Lines:
         for name, part in steps.parts_s.items()
     ]
     note = f"ms, mean over {'the sampled' if job.is_large else 'all'} workers"
-    return lines.over_time(job, shown, unmeasured(job, NO_STEP), from_zero=True, note=note)
+    return lines.over_time(job, shown, no_telemetry_reason(job, NO_STEP), from_zero=True, note=note)
 
 
 @shared
@@ -112,4 +112,6 @@ def worker_times(job: JobView) -> lines.Lines:
         )
     ]
     shown = lines.extremes(lines.merged(series, lines.process))
-    return lines.over_time(job, shown, unmeasured(job, NO_STEP), from_zero=True, note="ms per step, without waiting")
+    return lines.over_time(
+        job, shown, no_telemetry_reason(job, NO_STEP), from_zero=True, note="ms per step, without waiting"
+    )

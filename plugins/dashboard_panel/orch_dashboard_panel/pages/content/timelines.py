@@ -8,17 +8,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from orch_dashboard_panel.pages.content.colors import GREY, PHASES, RED, STEP, Packed, heat, packed
-from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, no_telemetry_reason, shared
 from orch_dashboard_panel.pages.content.steps import NO_STEP, newest, slowest
-from orch_dashboard_panel.pages.content.units import lasted, slot
+from orch_dashboard_panel.pages.content.units import format_duration, slot
 from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Span
 
 TALL = 0.78  # of a row
-LEAST_PART = 0.004  # of the chart's width, so that a short recovery stays visible
+MIN_WIDTH_FRACTION = 0.004  # of the chart's width, so that a short recovery stays visible
 SPANS_S: Final = (5, 10, 20, 30, 60, 120, 300)  # the timeline has the first that holds four steps
 LATE_S = 2.0  # phases arrive up to this long after their step
-HEAT_STEPS, APART_STEPS = 160, 4  # with fast steps, a worker reports only every second or fourth
+HEAT_STEPS, MAX_STEP_GAP = 160, 4  # with fast steps, a worker reports only every second or fourth
 HEAT_LEGEND: Final = [(f"{x}{' and more' * (x == 1.4)}", f"#{heat([x])[0]:08x}") for x in (0.9, 1.1, 1.25, 1.4)]
 
 
@@ -67,8 +67,8 @@ def timeline(job: JobView, phases: Any, spans: Sequence[Span], start_s: float, e
         raise Missing(absent)
     for one in spans:
         if one.name == "recovery" and one.end_s >= start_s and one.start_s <= end_s and slot(reporter(one)) in rows:
-            right = max(one.end_s, one.start_s + LEAST_PART * (end_s - start_s))
-            label = f"{reporter(one)}: recovery, {lasted(one.end_s - one.start_s)}"
+            right = max(one.end_s, one.start_s + MIN_WIDTH_FRACTION * (end_s - start_s))
+            label = f"{reporter(one)}: recovery, {format_duration(one.end_s - one.start_s)}"
             bars.append((slot(reporter(one)), one.start_s, right, RED, label))
     return Bars.of(rows, start_s, end_s, bars, legend=[*STEP.items(), ("recovery", RED)], note=note)
 
@@ -80,9 +80,9 @@ def gantt(job: JobView) -> Bars:
     if not job.is_over and job.now_s - end_s > LATE_S + 2 * step_s:  # phases have stopped arriving
         end_s = job.now_s
     shown_s = next((seconds for seconds in SPANS_S if seconds >= 4 * step_s), SPANS_S[-1])
-    absent = unmeasured(job, f"No step was reported in the last {lasted(shown_s)}.")
+    absent = no_telemetry_reason(job, f"No step was reported in the last {format_duration(shown_s)}.")
     chart = timeline(job, job.fetch("phases"), job.fetch("recoveries"), end_s - shown_s, end_s, absent)
-    return replace(chart, note=f"last {lasted(shown_s)}; {chart.note}".removesuffix("; "))
+    return replace(chart, note=f"last {format_duration(shown_s)}; {chart.note}".removesuffix("; "))
 
 
 @shared
@@ -91,14 +91,14 @@ def heatmap(job: JobView) -> Bars:
     shown = slice(-HEAT_STEPS - 1, None)
     numbers, own_s, is_finished = steps.numbers[shown], steps.own_s[shown], steps.is_finished[shown]
     if not is_finished.any():
-        raise Missing(unmeasured(job, "No finished step has been reported recently."))
+        raise Missing(no_telemetry_reason(job, "No finished step has been reported recently."))
     rows, note = slowest(job, (steps.workers[i] for i in np.flatnonzero(is_finished.any(0))))
     row = np.array([rows.index(slot(one)) if slot(one) in rows else -1 for one in steps.workers])
     usual_s = np.sort(own_s, axis=1)[np.arange(len(own_s)), np.isfinite(own_s).sum(1) // 2]
     worker, index = np.nonzero((is_finished & (row >= 0)).T)
     step, seconds = numbers[index], own_s[index, worker]
     ratios, apart = seconds / np.maximum(usual_s[index], 1e-9), np.diff(step, append=0)
-    widths = np.where((np.diff(worker, append=-1) == 0) & (apart <= APART_STEPS), apart, 1)
+    widths = np.where((np.diff(worker, append=-1) == 0) & (apart <= MAX_STEP_GAP), apart, 1)
     labels = [
         f"{steps.workers[int(who)]}, step {number:.0f}: {1000 * own:,.1f} ms, {ratio:.2f} times the median"
         for who, number, own, ratio in np.column_stack((worker, step, seconds, ratios)).tolist()
@@ -118,5 +118,5 @@ def worker_shares(job: JobView) -> Bars:
             share = 100 * seconds / sum(spent.values())
             bars.append((row, left, left := left + share, STEP[name], f"{row}: {share:.1f}% {name}"))
     if not bars:
-        raise Missing(unmeasured(job, NO_STEP))
+        raise Missing(no_telemetry_reason(job, NO_STEP))
     return Bars.of(rows, 0, 100, bars, legend=[*STEP.items()], note=note, is_time=False)

@@ -6,7 +6,14 @@ import numpy as np
 
 from orch_dashboard_panel.pages.content import lines, markers
 from orch_dashboard_panel.pages.content.colors import GREEN, VIOLET
-from orch_dashboard_panel.pages.content.job_view import JobView, Line, Missing, shared, unmeasured, unseen
+from orch_dashboard_panel.pages.content.job_view import (
+    JobView,
+    Line,
+    Missing,
+    no_script_data_reason,
+    no_telemetry_reason,
+    shared,
+)
 from orch_dashboard_panel.pages.content.lines import Lines, over_time
 from orch_dashboard_panel.pages.content.units import short
 from orch_jobs.curve_table import EVALUATED, order
@@ -23,7 +30,7 @@ def samples_per_s(job: JobView) -> Line:
 
 @shared
 def throughput(job: JobView) -> Lines:
-    absent = unseen(job, "samples", unmeasured(job, "No samples have been reported recently."))
+    absent = no_script_data_reason(job, "samples", no_telemetry_reason(job, "No samples have been reported recently."))
     chart = over_time(job, [samples_per_s(job)], absent, flags=markers.flags(job))
     return replace(chart, legend=(), from_zero=True, is_filled=True)
 

@@ -33,7 +33,7 @@ def size(value: float | None) -> str:
     return f"{short(value / 1024**power)} {('B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB')[power]}"
 
 
-def lasted(seconds: float | None) -> str:
+def format_duration(seconds: float | None) -> str:
     if not is_known(seconds):
         return DASH
     if seconds < 120:

@@ -15,9 +15,8 @@ from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_core.curves import file_format
-from orch_core.curves.file_format import STEP, Block
-from orch_runtime.curves import compaction
+from orch_runtime.curves import compaction, file_format
+from orch_runtime.curves.file_format import STEP, Block
 from orch_runtime.curves.open_files import OpenFiles
 from orch_runtime.curves.shared_buffer import CurveBuffer
 from orch_runtime.local.priority import lower_priority

@@ -7,7 +7,7 @@ from typing import Protocol
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Term
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 

@@ -14,10 +14,10 @@ from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, View
 from orch_core.contracts.ids import MAIN, AgentId, ViewNumber
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent.report.reporter import EventLog
 from orch_runtime.local.priority import lower_priority
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 TASKS_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks

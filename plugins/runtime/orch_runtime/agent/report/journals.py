@@ -51,7 +51,7 @@ class Journals:
 
     def open(self, worker: WorkerId) -> str | None:
         """Create a journal for a new worker and return its path, or None if there is no exporter or shared memory."""
-        if not telemetry.is_listened_to():
+        if not telemetry.has_exporter():
             return None
         try:
             shared = SharedMemory("orch-journal", SIZE)
@@ -99,7 +99,7 @@ class Journals:
     def _take(self, journal: _Journal, died: int | None) -> list[StepRecord]:
         lost = journal.reader.lost
         steps = journal.reader.take() if died is None else journal.reader.take_rest(died)
-        telemetry.lose_steps(journal.reader.lost - lost)
+        telemetry.count_dropped_steps(journal.reader.lost - lost)
         return steps
 
     def _export(self, records: Sequence[tuple[_Journal, Sender, list[StepRecord]]]) -> list[PastSpan]:
@@ -109,7 +109,7 @@ class Journals:
         for the step in which it died, and while it is slow.
         """
         for journal, _, _ in records:
-            telemetry_sampling.note_size(journal.reader.view[1])
+            telemetry_sampling.record_job_size(journal.reader.view[1])
         slow = _slow_worker(records)
         numbers = traced([one for _, _, steps in records for one in steps], len(records))
         offset_ns = clock_offset_ns()

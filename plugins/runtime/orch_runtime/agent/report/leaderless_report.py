@@ -15,7 +15,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.contracts.status import Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.step_clock import StepClock
 

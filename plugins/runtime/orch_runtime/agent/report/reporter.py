@@ -18,9 +18,9 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, GlobalStep, ViewNumber, WorkerId
-from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
 from orch_core.contracts.summary import Summary
 from orch_core.filesystem import is_full, write_atomically
+from orch_runtime.messages.status import AgentStatus, CrashNote, Offer, ProcessReport, ProcessState, Stacks
 from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
 from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
 from orch_runtime.protocol.job_summary import summary_json
@@ -43,7 +43,7 @@ def first_sequence() -> int:
 class ExitRecord:
     """The information that a dead worker left in files: its crash note, failure record and latest view number."""
 
-    note: Note | None = None
+    note: CrashNote | None = None
     failure: Failure | None = None
     saw: ViewNumber | None = None  # the newest view that it knew of
     step: GlobalStep | None = None  # of its last pass

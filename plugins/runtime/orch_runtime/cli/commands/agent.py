@@ -21,10 +21,10 @@ from orch_core.contracts.address import listed, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SlotId
 from orch_core.contracts.launch import MACHINE
-from orch_core.contracts.status import Offer
-from orch_core.network.hosts import own_address, read_list
+from orch_core.network.hosts import own_address, read_addresses
 from orch_runtime.frontend.options.network_options import option, token, token_options
 from orch_runtime.frontend.options.run_checks import at_least, default_workers, seconds
+from orch_runtime.messages.status import Offer
 
 LOOPBACK = "127.0.0.1"
 
@@ -46,7 +46,7 @@ def _join(name: str, offer: Offer, given: dict[str, Any], *, fills_host: bool = 
     from orch_runtime.cluster.join.join_job import Joining, run
 
     whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""
-    addresses = read_list(whereabouts) if whereabouts else _addresses(given["join"])
+    addresses = read_addresses(whereabouts) if whereabouts else _addresses(given["join"])
     secret = token(given["token_file"], make=False)
     grace_s = None if given["grace"] is None else seconds("--grace", given["grace"])
     host, script, summary = given["host"] or _own_address(addresses), given["script"], given["summary"]

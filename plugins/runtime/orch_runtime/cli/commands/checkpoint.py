@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.cursor import Cursor, shown
+from orch_core.contracts.cursor import Cursor, format_shards
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder
@@ -269,7 +269,10 @@ def _described(manifest: Mapping[str, Any], inside: Mapping[str, Stored]) -> Ite
     header = manifest["header"]
     cursor, (epochs, samples, batch_size, *_) = Cursor.of(header["cursor"]), header["training"]
     written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
-    yield "job", f"{manifest['job']}, seed {manifest['seed']}, shards {shown(header['cuts'])}, {manifest['script']}"
+    yield (
+        "job",
+        f"{manifest['job']}, seed {manifest['seed']}, shards {format_shards(header['cuts'])}, {manifest['script']}",
+    )
     step = cursor.global_step(manifest["step"])
     data = f"{samples:,} samples" if samples else "a stream"
     yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"

@@ -13,7 +13,6 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import IncarnationState
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import process_name
-from orch_core.contracts.stack_messages import ProcessStacks, Unknown
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.spawn.orphan_guardian import MARKER
 from orch_runtime.cli import job_client
@@ -21,6 +20,7 @@ from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.frontend.options.shared import job_option, json_option
 from orch_runtime.frontend.output import stack_report
 from orch_runtime.local import proc, stack_dumps, stack_frames
+from orch_runtime.messages.stacks import MissingStackReason, ProcessStacks
 from orch_runtime.status_types import WorkerRow
 
 
@@ -88,9 +88,9 @@ def _local_pids(path: Path) -> dict[str, int]:
     return {responder.process: responder.pid for responder, _ in found if responder.folder in parts}
 
 
-def _why_missing(row: WorkerRow, *, has_answered: bool, has_leader: bool) -> Unknown:
+def _why_missing(row: WorkerRow, *, has_answered: bool, has_leader: bool) -> MissingStackReason:
     """Return why no answer has the worker in a `row` of the status. `has_answered` refers to its host."""
     if has_answered or not row["host"]:
         is_new = row["state"] == IncarnationState.STARTING or (row["state"] != IncarnationState.GONE and not row["pid"])
-        return Unknown.NOT_READY if is_new else Unknown.EXITED
-    return Unknown.HOST_SILENT if has_leader else Unknown.NO_LEADER
+        return MissingStackReason.NOT_READY if is_new else MissingStackReason.EXITED
+    return MissingStackReason.HOST_SILENT if has_leader else MissingStackReason.NO_LEADER

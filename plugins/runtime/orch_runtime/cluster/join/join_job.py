@@ -17,7 +17,6 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId
 from orch_core.contracts.job import JobFile, JobSpec
-from orch_core.contracts.status import AgentStatus, Offer
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
 from orch_runtime.agent.report.reporter import first_sequence
@@ -34,6 +33,7 @@ from orch_runtime.frontend.options.run_checks import default_workers, enough_gpu
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.local.resource_limits import prepare_host
+from orch_runtime.messages.status import AgentStatus, Offer
 from orch_runtime.protocol.agent.quorum_recovery import keeps_hosts
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict

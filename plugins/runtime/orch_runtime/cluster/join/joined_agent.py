@@ -13,9 +13,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
-from orch_core.curves.file_format import run_folder
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Part
 from orch_runtime.agent.folder import JobFolder
@@ -27,7 +25,9 @@ from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.output import report_lines, status_lines
 from orch_runtime.cluster.output.curve_sender import CurveSender
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local.priority import carry_data
+from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 

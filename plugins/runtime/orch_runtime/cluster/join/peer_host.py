@@ -23,7 +23,6 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import AgentId, CoordinatorId
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
-from orch_core.contracts.status import Offer
 from orch_core.network import links
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder, saved_states
@@ -46,6 +45,7 @@ from orch_runtime.frontend.options.run_checks import visible_processes
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.malloc_arenas import use_one_arena
+from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.rpc import client
 from orch_runtime.rpc.folder_transfer import fetch_code

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from orch_core.curves import file_format
-from orch_core.curves.file_format import OPEN, RESUME, STEP, Block
+from orch_runtime.curves import file_format
+from orch_runtime.curves.file_format import OPEN, RESUME, STEP, Block
 from orch_runtime.curves.open_files import OpenFiles
 
 MIB = 1024 * 1024

@@ -14,10 +14,10 @@ from pathlib import Path
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import SlotId, process_name, worker_id
-from orch_core.curves.file_format import run_folder
 from orch_runtime.agent.spawn.log_pump import Lines, clean
 from orch_runtime.cluster.output import curve_sender, report_lines, status_lines
 from orch_runtime.cluster.output.status_lines import Record
+from orch_runtime.curves.file_format import run_folder
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
 LAST_LINES_KEPT = 1024

@@ -14,7 +14,6 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
-from orch_core.contracts.status import Offer
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Outcome, Part
@@ -25,6 +24,7 @@ from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.cluster.submit.job_search import JobSearch
+from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.agent.worker_restarts import Intent
 from orch_runtime.protocol.job_summary import exit_code
 

@@ -455,7 +455,7 @@ class GradientReducer:
         )
 
     def _context(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
-        transport, mark = self.transport, 0 if cursor is None else cursor.mark
+        transport, mark = self.transport, 0 if cursor is None else cursor.checksum
         return RoundContext(
             self.step, deal, me, transport.group, self.shards, mark, self._open.global_step, transport.hosts
         )

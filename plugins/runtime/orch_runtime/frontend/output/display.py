@@ -26,7 +26,6 @@ from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_core.filesystem import is_full
-from orch_core.host_summary import slot_ranges
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.frontend.output import large_job_messages
@@ -34,6 +33,7 @@ from orch_runtime.frontend.output.lost_speed import LostSpeedNotice
 from orch_runtime.frontend.output.progress_line import ProgressLine
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
+from orch_runtime.host_summary import slot_ranges
 from orch_runtime.local.priority import lower_priority
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.time_estimate import remaining_s

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.status import WorkerProgress
-from orch_core.host_summary import slot_ranges
 from orch_runtime.agent.report.leaderless_report import LeaderlessReport
 from orch_runtime.coordinator.status_document import FINAL, step_times
 from orch_runtime.history import wording
 from orch_runtime.history.incident import Kind
 from orch_runtime.history.job import History
 from orch_runtime.history.wording import counted, lasted, listed
+from orch_runtime.host_summary import slot_ranges
+from orch_runtime.messages.status import WorkerProgress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.step_clock import PATIENCE_S
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN

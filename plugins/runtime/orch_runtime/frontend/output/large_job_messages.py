@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.host_summary import slot_ranges
+from orch_runtime.host_summary import slot_ranges
 
 LINES_PER_KIND = 5
 

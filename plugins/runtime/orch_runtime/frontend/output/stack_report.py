@@ -6,18 +6,18 @@ from dataclasses import dataclass
 from itertools import dropwhile, groupby
 
 from orch_core.contracts.ids import WorkerId, process_name, worker_order
-from orch_core.contracts.stack_messages import Frame, ProcessStacks, Unknown
 from orch_runtime.local import stack_frames
+from orch_runtime.messages.stacks import Frame, MissingStackReason, ProcessStacks
 
 NAMES_SHOWN = 8
 REASONS = {
-    Unknown.FROZEN: "frozen by SIGSTOP, a debugger or a cgroup",
-    Unknown.EXITED: "exited",
-    Unknown.NOT_READY: "still starting, or not a Python script that orch has loaded",
-    Unknown.NO_ANSWER: f"no answer within {stack_frames.ANSWER_S:.0f} s; try again",
-    Unknown.TOO_MANY_THREADS: "more Python threads than Python can dump",
-    Unknown.HOST_SILENT: "no answer from the host; if it is up, run `orch stacks` there",
-    Unknown.NO_LEADER: "not found on this host, and without a leader no other host can be asked",
+    MissingStackReason.FROZEN: "frozen by SIGSTOP, a debugger or a cgroup",
+    MissingStackReason.EXITED: "exited",
+    MissingStackReason.NOT_READY: "still starting, or not a Python script that orch has loaded",
+    MissingStackReason.NO_ANSWER: f"no answer within {stack_frames.ANSWER_S:.0f} s; try again",
+    MissingStackReason.TOO_MANY_THREADS: "more Python threads than Python can dump",
+    MissingStackReason.HOST_SILENT: "no answer from the host; if it is up, run `orch stacks` there",
+    MissingStackReason.NO_LEADER: "not found on this host, and without a leader no other host can be asked",
 }
 
 Stack = tuple[Frame, ...]
@@ -46,7 +46,7 @@ class UnknownGroup:
     """Processes whose stacks are unknown for the same reason."""
 
     processes: list[Process]
-    reason: Unknown
+    reason: MissingStackReason
     message: str
 
 
@@ -64,7 +64,7 @@ class StackReport:
 def build(job: str, found: Iterable[tuple[str, ProcessStacks]], *, has_leader: bool, all_threads: bool) -> StackReport:
     """Group the processes in `found`, each of which comes with the name of its host."""
     groups: dict[object, Group] = {}
-    unknown: dict[Unknown, UnknownGroup] = {}
+    unknown: dict[MissingStackReason, UnknownGroup] = {}
     for host, one in sorted(found, key=lambda pair: (worker_order(pair[1].worker), pair[1].local_rank)):
         process = Process(one.worker, one.local_rank, host, one.pid)
         if (why := one.unknown) is not None:

@@ -17,13 +17,13 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.contracts.summary import HistoryCounts
-from orch_core.host_summary import HostSummary, summarize_hosts
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.frontend.output.display import means_text
 from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
+from orch_runtime.host_summary import HostSummary, summarize_hosts
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.status_types import Advance, StatusJson
 

@@ -19,7 +19,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, OutOfService
+from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, HostDevices, OutOfService
 from orch_core.contracts.ids import MAIN, AgentId, WorkerId, slot_and_incarnation
 from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.agent.worker_restarts import Action, Kill, Process, Signal
@@ -98,10 +98,10 @@ class DevicePool:
         self._checking.pop(worker, None)
         self._blamed.discard(worker)
 
-    def brief(self, report: str, *, joins: bool, siblings: tuple[int, ...] = ()) -> DeviceBrief:
+    def brief(self, report: str, *, joins: bool, siblings: tuple[int, ...] = ()) -> HostDevices:
         """Return what a new worker needs to know. `report` is the path of the file for its reports."""
         troubled = bool(self._out or self._faults)
-        return DeviceBrief(report, self._devices, troubled, self._trains_on_cpu, joins, siblings)
+        return HostDevices(report, self._devices, troubled, self._trains_on_cpu, joins, siblings)
 
     def is_blamed(self, worker: WorkerId) -> bool:
         """Return whether `worker` has to end, or has ended, because of its device."""

@@ -259,7 +259,9 @@ def reconcile(
 
 def may_fail_job(process: Process, cluster_state: ClusterState | None) -> bool:
     """Return whether a failure of the process is the job's, which it is not if its code is on trial or replaced."""
-    return cluster_state is None or (process.generation == cluster_state.generation and not cluster_state.is_on_trial)
+    return cluster_state is None or (
+        process.generation == cluster_state.generation and not cluster_state.is_trying_update
+    )
 
 
 def leaderless_end(processes: Iterable[Process]) -> LeaderlessEnd:
@@ -384,7 +386,7 @@ def _reconcile_slot(
     incarnation = _next_incarnation(slot, incarnations, cluster_state)
     if cluster_state is not None:
         incarnations = [p for p in incarnations if p.generation == cluster_state.generation]
-        if cluster_state.is_on_trial and any(p.exit_code != EVICTED for p in incarnations):
+        if cluster_state.is_trying_update and any(p.exit_code != EVICTED for p in incarnations):
             return Reconciliation()
     last = incarnations[-1] if incarnations else None
     earliest = float("-inf")

@@ -78,7 +78,7 @@ class News:
     living: Collection[WorkerId] | None = None  # the live members, oldest first; None: unknown
     awaits: bool = False  # the job wants more members: a worker may be about to join
     rollbacks: Sequence[Rollback] = ()
-    is_on_trial: bool = False  # the job may yet return to its old code, so nothing is saved
+    is_trying_update: bool = False  # the job may yet return to its old code, so nothing is saved
     is_stopped: bool = False  # by the user, and not by the script
     too_few: int = 0  # see `Recutting`
 

@@ -103,7 +103,7 @@ def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Request a checkpoint at the user's command. Raises ConfigurationError if checkpoints are off."""
     if not cluster_state.job.checkpoint:
         raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
-    if cluster_state.hold is not None and not cluster_state.is_on_trial:
+    if cluster_state.hold is not None and not cluster_state.is_trying_update:
         return cluster_state  # an update has requested one
     return replace(_with_new_request(cluster_state, wall), revision=cluster_state.revision + 1)
 

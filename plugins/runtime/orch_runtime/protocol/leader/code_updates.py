@@ -124,7 +124,7 @@ def awaits_workers(cluster_state: ClusterState, observed: Observed, now: float) 
     The main worker runs code that no other does, so it is awaited even if it was missing at the checkpoint.
     """
     update = cluster_state.update
-    if update is None or not cluster_state.is_on_trial or cluster_state.living_members:
+    if update is None or not cluster_state.is_trying_update or cluster_state.living_members:
         return False
     hosted = len(cluster_state.wanted_slots) - unhosted(cluster_state, observed, now)
     slots = {slot_and_incarnation(member.worker)[0] for member in ready(cluster_state, observed)}
@@ -142,7 +142,7 @@ def contain_failure(cluster_state: ClusterState, wall: float) -> ClusterState:
     failure = cluster_state.failure
     if failure is None or cluster_state.hold is None:
         return cluster_state
-    if not cluster_state.is_on_trial:
+    if not cluster_state.is_trying_update:
         return _fail(cluster_state, "the job has failed", wall)
     survived = replace(cluster_state, failure=None, status=JobStatus.WAITING)
     return _fail(survived, f"{failure.worker} failed: {failure.message}", wall, failure.traceback)

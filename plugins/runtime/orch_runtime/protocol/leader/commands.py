@@ -38,7 +38,7 @@ def carry_out(cluster_state: ClusterState, name: str, args: Mapping[str, str]) -
         raise ConfigurationError(f"training is over: it is too late to {name}")
     if cluster_state.stop and name != "evict":
         raise ConfigurationError(f"the job ends after this step: it is too late to {name}")
-    if cluster_state.is_on_trial and name in ("scale", "drain"):
+    if cluster_state.is_trying_update and name in ("scale", "drain"):
         raise ConfigurationError(f"the workers are restarting for an update: {name} when that is done")
     match name:
         case "scale":

@@ -20,7 +20,7 @@ from itertools import chain
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.contracts.rollback import Comparisons, Damage, StateDifference
+from orch_core.contracts.rollback import Comparisons, DivergenceDiagnosis, StateDifference
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
@@ -145,7 +145,7 @@ def _heal(
     suspects = _minority(difference, observed)
     spread = sum(len({*column}) > 1 for column in zip(*_pieces(difference, observed), strict=False))
     inexact = MAY_LACK_STATE if is_by_age else MAY_BE_SCRIPT if spread > FAULT_PIECES and not suspects else ""
-    damage = Damage(step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, inexact)
+    damage = DivergenceDiagnosis(step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, inexact)
     back_to = step_and_view(checkpoint)[0]
     text = f"all workers return to checkpoint {checkpoint}, and repeat the steps from {back_to} on"
     if suspects:

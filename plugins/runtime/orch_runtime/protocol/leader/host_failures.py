@@ -33,7 +33,7 @@ EXCEPTION = "exception"
 
 def take_in(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
     """Judge the failures that the cluster state does not show yet. Call this before they are recorded as deaths."""
-    if not cluster_state.assignments or cluster_state.is_ending or cluster_state.is_on_trial:
+    if not cluster_state.assignments or cluster_state.is_ending or cluster_state.is_trying_update:
         return cluster_state
     for failure in sorted(reported_failures(cluster_state, observed), key=lambda one: one.at):
         if not bad_hosts.is_excused(cluster_state, failure):

@@ -13,14 +13,14 @@ partitioned or not known yet. Four rules keep their state out of the new generat
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, IncarnationState
-from orch_core.contracts.rollback import Damage, Rollback
+from orch_core.contracts.rollback import DivergenceDiagnosis, Rollback
 from orch_runtime.protocol.checkpoint.names import step_and_view
 
 ROLLBACKS_KEPT = 16  # by then the checkpoints that the oldest has abandoned are deleted, or newer ones come first
 
 
 def roll_back(
-    cluster_state: ClusterState, checkpoint: str, reason: str, wall: float, damage: Damage | None = None
+    cluster_state: ClusterState, checkpoint: str, reason: str, wall: float, damage: DivergenceDiagnosis | None = None
 ) -> ClusterState:
     """Return the cluster state in which all workers are replaced by new ones that continue from `checkpoint`.
 

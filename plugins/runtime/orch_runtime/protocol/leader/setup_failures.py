@@ -41,7 +41,7 @@ def is_tolerable(cluster_state: ClusterState, failure: Failure) -> bool:
     slot = cluster_state.slot_of.get(failure.worker)
     if slot is not None and slot.state in (IncarnationState.MEMBER, IncarnationState.LEAVING):
         return False
-    if failure.worker in cluster_state.formed_members or cluster_state.is_on_trial:
+    if failure.worker in cluster_state.formed_members or cluster_state.is_trying_update:
         return False
     has_trained = cluster_state.first_step_at is not None or bool(cluster_state.resumed_at)
     holders = {*cluster_state.living_members, *cluster_state.ended}.intersection(cluster_state.formed_members)

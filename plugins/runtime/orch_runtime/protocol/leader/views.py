@@ -25,7 +25,7 @@ confirms in its status that it is leaving.
 2. It keeps its state until the view without it is formed. Then it is *gone* and exits with code 0, which is neither a
    failure nor a restart.
 3. If all members of that view die first, it is taken back into a view that starts from its state. It exits if another
-   worker turns out to be further ahead, or if the dead members saved a newer state (`stepper.LookBack`).
+   worker turns out to be further ahead, or if the dead members saved a newer state (`stepper.CheckForNewerCheckpoint`).
 4. If all holders of the state leave, one stays until a new incarnation has the state. `orch drain` waits as long as
    that takes; after SIGTERM, `save_before_exit` decides.
 

@@ -191,12 +191,12 @@ class Joiner:
         if self.feeder is not None:
             self._refused.add(self.feeder)
 
-    def needs_feeding(self, *, level: bool) -> bool:
+    def needs_feeding(self, *, is_caught_up: bool) -> bool:
         """Return whether the worker should not join yet, because the members would have to wait for it.
 
-        `level` is true if it has caught up with them.
+        `is_caught_up` is true if it has caught up with them.
         """
-        return not self.outpaced and (self.lost or not level)
+        return not self.outpaced and (self.lost or not is_caught_up)
 
     def is_forsaken(self, view: View | None, formed: ViewNumber | None, reached: Collection[WorkerId]) -> bool:
         """Return whether a `lost` joiner should exit, so that its replacement can start from a newer state.

@@ -130,7 +130,7 @@ class Leaderless:
         stops: Step | None,
         paused: bool,
         saved: bool,
-        is_on_trial: bool = False,
+        is_trying_update: bool = False,
     ) -> Action | None:
         """Return what the worker must do now, if anything. Call this regularly.
 
@@ -142,10 +142,10 @@ class Leaderless:
             stops: The last step, while the script waits for the answer to ``run.stop()``.
             paused: Whether the script waits for more members.
             saved: Whether a checkpoint has the worker's whole state, after :class:`Save`.
-            is_on_trial: Whether the worker runs updated code that a leader has yet to accept. Such code must not
+            is_trying_update: Whether the worker runs updated code that a leader has yet to accept. Such code must not
                 end the job, because the old code may have steps left.
         """
-        if is_on_trial and (result is not None or stops is not None):
+        if is_trying_update and (result is not None or stops is not None):
             result, stops, paused = None, None, True
         if member.rests:
             return None

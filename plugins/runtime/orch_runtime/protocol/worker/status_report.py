@@ -24,7 +24,7 @@ class Script(Protocol):
     @property
     def settled(self) -> bool: ...
     @property
-    def level(self) -> bool: ...
+    def is_caught_up(self) -> bool: ...
 
 
 def phase_of(member: Member, script: Script, joiner: Joiner | None, *, ready: bool, done: bool) -> Phase:
@@ -37,7 +37,7 @@ def phase_of(member: Member, script: Script, joiner: Joiner | None, *, ready: bo
         return Phase.DONE if done else Phase.STARTING
     if member.view is not None:
         return Phase.TRAINING
-    waits = joiner is not None and joiner.needs_feeding(level=script.level)
+    waits = joiner is not None and joiner.needs_feeding(is_caught_up=script.is_caught_up)
     return Phase.FOLLOWING if waits else Phase.READY
 
 

@@ -12,7 +12,7 @@ state at the start of step s.
        ├───────────────────────────────────────────────────────────────────────────────┘
        └── leave_loops() ──► done: serves State(s) until the end of training is committed ──► End
 
-A view can end during any task. The driver then calls :meth:`lose`, asks again, waits for the next view and
+A view can end during any task. The driver then calls :meth:`mark_view_broken`, asks again, waits for the next view and
 repeats what is still missing. The shards' contributions are kept meanwhile, so a repeated reduction gives the same
 bits.
 
@@ -65,7 +65,7 @@ from orch_runtime.protocol.worker.view_plan import Plan
 PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
 VIEW_FORMATION_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
 CATCH_UP_GRACE_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
-REHEARSED = Shard(0)
+REHEARSAL_SHARD = Shard(0)
 WRITES_FROZEN = "@writes frozen"  # names the decision that joiners copy their frozen weights; "@": for this run only
 
 
@@ -95,7 +95,7 @@ class EnterView:
 
 
 @dataclass(frozen=True, slots=True)
-class Give:
+class SendState:
     """The task of sending other members what they lack to start `step`. Members are indices in the view.
 
     Those `behind` get the barrier result of the previous step, those `lagging` also get its sums, and those `without`
@@ -109,16 +109,16 @@ class Give:
 
 
 @dataclass(frozen=True, slots=True)
-class Take:
-    """The task of receiving State(`step`) from the member `donor` and then calling :meth:`Stepper.take`."""
+class ReceiveState:
+    """The task of receiving State(`step`) from the member `donor` and then calling :meth:`Stepper.adopt_state`."""
 
     step: Step
     donor: int
 
 
 @dataclass(frozen=True, slots=True)
-class TakeBeside:
-    """The task of loading a state that arrived during catch-up and then calling :meth:`Stepper.go_on_from`."""
+class LoadCatchUpState:
+    """The task of loading a state that arrived during catch-up and then calling :meth:`Stepper.resume_from`."""
 
     step: Step
     state: Payload
@@ -146,11 +146,11 @@ class SaveAlone:
 
 
 @dataclass(frozen=True, slots=True)
-class LookBack:
+class CheckForNewerCheckpoint:
     """The task of checking whether workers that have since died saved a checkpoint newer than State(`step`).
 
     If there is one, exit so that a new incarnation resumes from it.
-    Otherwise call :meth:`Stepper.looked_back`.
+    Otherwise call :meth:`Stepper.found_no_newer_checkpoint`.
     """
 
     step: Step
@@ -188,7 +188,7 @@ class Open:
 
 @dataclass(frozen=True, slots=True)
 class Pass:
-    """The task of running a forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
+    """The task of running a forward and backward pass over a shard, then calling :meth:`Stepper.pass_finished`.
 
     A rehearsal is a joiner's warm-up pass, whose gradient is discarded. A process's first pass takes several times as
     long as later ones, and a worker that cannot run one (for lack of memory, for example) should die before members
@@ -204,19 +204,19 @@ class Fetch:
     """The task of receiving from `donor`, and applying, the barrier result of a step that others have applied.
 
     If `whole` is true, the step's sums are received too. The result and the sums must first be forwarded to the members
-    in `on_to`, and the result alone to those in `informs`.
+    in `forward_to`, and the result alone to those in `informs`.
     """
 
     step: Step
     donor: int
     whole: bool = False
-    on_to: tuple[int, ...] = ()
+    forward_to: tuple[int, ...] = ()
     informs: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class ApplyBeside:
-    """The task of applying step results from catch-up, then calling :meth:`Stepper.apply_beside`."""
+class ApplyCatchUpStep:
+    """The task of applying step results from catch-up, then calling :meth:`Stepper.apply_catch_up_step`."""
 
     step: Step
     results: Payload
@@ -239,7 +239,7 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class Over:
+class LeaveLoops:
     """The task of leaving the training loops, because there are no more steps."""
 
 
@@ -248,22 +248,22 @@ class End:
     """The final task: the end of training is committed, so the worker no longer needs to serve its state."""
 
 
-Received: TypeAlias = Take | TakeBeside | Restore  # tasks that load a state
+Received: TypeAlias = ReceiveState | LoadCatchUpState | Restore  # tasks that load a state
 Task: TypeAlias = (
     EnterView
-    | Give
+    | SendState
     | Received
     | SaveAlone
-    | LookBack
+    | CheckForNewerCheckpoint
     | FallBack
     | MoveState
     | Open
     | Pass
     | Fetch
-    | ApplyBeside
+    | ApplyCatchUpStep
     | Reduce
     | Wait
-    | Over
+    | LeaveLoops
     | End
 )
 
@@ -316,7 +316,7 @@ class Stepper:
     """
 
     shards: int  # the shard count of the open or next step
-    costs_count: bool = True  # False: assign shards evenly, regardless of pass durations
+    balances_by_speed: bool = True  # False: assign shards evenly, regardless of pass durations
 
     stage: Stage = Stage.BETWEEN
     applied: Step | None = None  # by the script; BEFORE_FIRST_STEP with State(0), None without a state
@@ -365,21 +365,21 @@ class Stepper:
         return self.entered is None and self.share.moving_for is not None
 
     @property
-    def follows(self) -> bool:
+    def has_catch_up_state(self) -> bool:
         """Whether the worker received its state by catching up as a joiner."""
         return self.catch_up.received is not None
 
     @property
-    def level(self) -> bool:
+    def is_caught_up(self) -> bool:
         """Whether this joiner has caught up with the members at least once."""
-        return self.catch_up.level
+        return self.catch_up.is_caught_up
 
     @property
     def settled(self) -> bool:
         return self.share.settled
 
     @property
-    def takes_more(self) -> bool:
+    def accepts_catch_up_data(self) -> bool:
         """Whether the worker still accepts catch-up data from outside a view."""
         return not (self.catch_up.is_closed or self.ended)
 
@@ -389,7 +389,11 @@ class Stepper:
         That is so if a newer checkpoint exists and no member has sent it a state. If all members then died, a new
         incarnation would resume from a newer state than this worker.
         """
-        return bool(self._tried_checkpoint) and not self.follows and self._tried_checkpoint not in checkpoints[-1:]
+        return (
+            bool(self._tried_checkpoint)
+            and not self.has_catch_up_state
+            and self._tried_checkpoint not in checkpoints[-1:]
+        )
 
     @property
     def has_to_catch_up(self) -> bool:
@@ -411,7 +415,7 @@ class Stepper:
     @property
     def cost(self) -> int:
         """The pass duration in microseconds that is used to assign shards, or 0 if unknown or not to be used."""
-        return self.pass_us if self.costs_count else 0
+        return self.pass_us if self.balances_by_speed else 0
 
     @property
     def position(self) -> Position:
@@ -448,7 +452,7 @@ class Stepper:
         """
         return self.share.stateful and self.applied not in (None, BEFORE_FIRST_STEP) and bool(self.share.shards)
 
-    def dealt(self, step: Step) -> tuple[Shard, ...]:
+    def assigned_shards(self, step: Step) -> tuple[Shard, ...]:
         """Return this member's shards in the open step or a later one, according to the current plan."""
         if self.plan is None or self.view.assignments is None or step < max(self.plan.step, self.next_step):
             return ()
@@ -466,12 +470,12 @@ class Stepper:
 
     def missing(self, step: Step) -> tuple[Shard, ...]:
         """Return this member's shards in `step` that it has not computed yet."""
-        own = self.dealt(step)
+        own = self.assigned_shards(step)
         if not self._work.computed or step != self.next_step:
             return own
         return tuple(shard for shard in own if shard not in self._work.computed)
 
-    def ends(self, *, wanted: bool) -> bool:
+    def votes_to_end(self, *, wanted: bool) -> bool:
         """Return this member's vote, for the open step's barrier, on whether training ends with that step.
 
         `wanted` is the script's preference. If training has ended before, it ends at the same step again regardless.
@@ -493,7 +497,7 @@ class Stepper:
         if self.ended:
             return End()
         if self.stage is Stage.BETWEEN and self._boundary.may_end and self.fallback is None and self._is_over():
-            return Over()
+            return LeaveLoops()
         if self.catch_up.queue:
             return self._next_catch_up_task()
         if self.departure.must_save and (self._may_be_saved or (self.departure.gives_up and self.stage is Stage.DONE)):
@@ -508,7 +512,7 @@ class Stepper:
             return Wait() if must_wait else self._next_in_view(self.plan)
         if self.stage is Stage.INNER and self._work.ahead:
             return self._begin_pass(self._work.ahead)
-        if self.applied is None and self.requests.restore and self.takes_more:
+        if self.applied is None and self.requests.restore and self.accepts_catch_up_data:
             self._tried_checkpoint = self.requests.restore[-1]
             return Restore(self.requests.restore)
         return Wait()
@@ -526,9 +530,9 @@ class Stepper:
             case Reduce(step, _, index):
                 assert self.view.assignments is not None
                 return Reduce(step, self.view.assignments.dealt(step), index)
-            case TakeBeside(step):
+            case LoadCatchUpState(step):
                 self.catch_up.received = Step(step - 1)
-            case Over():
+            case LeaveLoops():
                 self.over = self.over or "stop"
         return task
 
@@ -555,13 +559,13 @@ class Stepper:
     def _next_catch_up_task(self) -> Task:
         arrived = self.catch_up.queue[0]
         if arrived.state is not None:
-            return TakeBeside(arrived.step, self.catch_up.queue.popleft().state)
+            return LoadCatchUpState(arrived.step, self.catch_up.queue.popleft().state)
         if self.stage is Stage.BETWEEN:
             return Open(arrived.step, arrived.results)
         if self._work.learns and not self.catch_up.has_rehearsed:
             self.catch_up.has_rehearsed = True
-            return Pass(REHEARSED, rehearsal=True)
-        return ApplyBeside(arrived.step, self.catch_up.queue.popleft().results)
+            return Pass(REHEARSAL_SHARD, rehearsal=True)
+        return ApplyCatchUpStep(arrived.step, self.catch_up.queue.popleft().results)
 
     def _enter_view(self) -> Task:
         assert self.view.offered is not None
@@ -584,16 +588,16 @@ class Stepper:
         """Return the next task in an open view: first serve other members, then catch up, then run the step."""
         step = self.next_step
         if self.view.must_check_checkpoints:
-            return LookBack(step)
+            return CheckForNewerCheckpoint(step)
         if self._has_other_shards(plan):  # a state is complete only at the next batch
             return Open(step) if self._boundary.wants_stop else self._fall_back(plan)
         if self._must_send(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
             behind = plan.indices_of(plan.informs)
-            return Give(plan.step, behind, plan.indices_of(without), plan.indices_of(lagging))
+            return SendState(plan.step, behind, plan.indices_of(without), plan.indices_of(lagging))
         if self.applied is None:
-            return Take(plan.step, plan.index_of(plan.donor))
+            return ReceiveState(plan.step, plan.index_of(plan.donor))
         if self.stage is Stage.DONE or self.fallback is not None:
             return Wait()
         if step < plan.step:
@@ -643,8 +647,8 @@ class Stepper:
     def _fetch(self, plan: Plan, step: Step) -> Fetch:
         if plan.me in plan.lagging:
             return Fetch(step, plan.index_of(plan.feeder), whole=True)
-        on_to = plan.indices_of(plan.lagging) if plan.me == plan.feeder else ()
-        return Fetch(step, plan.index_of(plan.informer), on_to=on_to, informs=plan.indices_of(plan.informs))
+        forward_to = plan.indices_of(plan.lagging) if plan.me == plan.feeder else ()
+        return Fetch(step, plan.index_of(plan.informer), forward_to=forward_to, informs=plan.indices_of(plan.informs))
 
     def _moves(self, plan: Plan, step: Step) -> tuple[Move, ...]:
         """Return the transfers of strategy state that this member must send or receive before `step`."""
@@ -660,17 +664,17 @@ class Stepper:
 
     # ---------------------------------------------------------------- results of tasks
 
-    def looked_back(self) -> None:
-        """Record that no checkpoint is newer than this worker's state. See :class:`LookBack`."""
+    def found_no_newer_checkpoint(self) -> None:
+        """Record that no checkpoint is newer than this worker's state. See :class:`CheckForNewerCheckpoint`."""
         self.view.must_check_checkpoints = False
         self._update_readiness()
 
-    def given(self) -> None:
-        """Record that everything that the :class:`Give` task asked for has been sent."""
+    def state_sent(self) -> None:
+        """Record that everything that the :class:`SendState` task asked for has been sent."""
         self.view.has_sent_state = True
         self._update_readiness()
 
-    def take(
+    def adopt_state(
         self,
         step: Step,
         *,
@@ -690,11 +694,11 @@ class Stepper:
         """
         if not self._is_open():
             return False
-        self.go_on_from(step, stateful=stateful, over=over, cut=cut, ended_in=ended_in)
+        self.resume_from(step, stateful=stateful, over=over, cut=cut, ended_in=ended_in)
         self._update_readiness()
         return True
 
-    def go_on_from(
+    def resume_from(
         self,
         step: Step,
         *,
@@ -708,7 +712,7 @@ class Stepper:
         """Adopt State(`step`) unconditionally, for example after receiving it during catch-up.
 
         `shard_state` lists the shards whose strategy state came with it, and `owned` the parameters whose optimizer
-        state did. The other arguments are as for :meth:`take`.
+        state did. The other arguments are as for :meth:`adopt_state`.
         """
         if cut is not None:
             self.cut, self.shards = cut.number, cut.shards
@@ -729,13 +733,13 @@ class Stepper:
         owned: str = "",
         over: str = "",
     ) -> bool:
-        """Adopt a state read from a checkpoint, as :meth:`go_on_from` does. Return False if it must be discarded.
+        """Adopt a state read from a checkpoint, as :meth:`resume_from` does. Return False if it must be discarded.
 
         That happens if, during the read, a hello reported that this worker has no state, or a newer state arrived.
         """
-        if not self.takes_more or self.follows:
+        if not self.accepts_catch_up_data or self.has_catch_up_state:
             return False
-        self.go_on_from(step, stateful=stateful, over=over, cut=cut, shard_state=shard_state, owned=owned)
+        self.resume_from(step, stateful=stateful, over=over, cut=cut, shard_state=shard_state, owned=owned)
         return True
 
     def found_no_checkpoint(self) -> bool:
@@ -766,7 +770,7 @@ class Stepper:
         """
         self.stage, self._work.learns = Stage.INNER, learns
 
-    def passed(self, shard: Shard, took_us: int | None = None) -> None:
+    def pass_finished(self, shard: Shard, took_us: int | None = None) -> None:
         """Record that the pass over `shard` has finished, taking `took_us` microseconds (None for an empty shard).
 
         This is allowed even after the view has ended, because the hello reports the shard as being computed.
@@ -831,7 +835,7 @@ class Stepper:
         self._update_readiness()
         return True
 
-    def apply_beside(
+    def apply_catch_up_step(
         self,
         step: Step,
         costs: Sequence[int],
@@ -913,7 +917,7 @@ class Stepper:
         """Record that the script has finished or left its loops, for the reason `why`, and runs no more steps."""
         self.over, self.stage = self.over or why, Stage.DONE
 
-    def lose(self) -> bool:
+    def mark_view_broken(self) -> bool:
         """Mark the view as ended because the driver found a broken link. Return True if it was open until now."""
         first = self._is_open()
         if first:
@@ -956,7 +960,7 @@ class Stepper:
 
     # ---------------------------------------------------------------- views
 
-    def hear(self, instructions: Instructions) -> None:
+    def set_instructions(self, instructions: Instructions) -> None:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
         self.requests.stop = self.requests.stop or instructions.stop
         self.requests.end_at = instructions.end_at
@@ -995,14 +999,14 @@ class Stepper:
 
     # ---------------------------------------------------------------- outside the view
 
-    def arrive_state(
+    def queue_state(
         self, step: Step, state: Payload, ended_in: ViewNumber = ViewNumber(0), cut: Resharding = NO_RESHARDING
     ) -> bool:
         """Queue a complete State(`step`) received during catch-up. Return False if it is too late to accept it.
 
-        `ended_in` and `cut` are as for :meth:`take`.
+        `ended_in` and `cut` are as for :meth:`adopt_state`.
         """
-        if not self.takes_more:
+        if not self.accepts_catch_up_data:
             return False
         self.catch_up.received, self.catch_up.ended_in, self.catch_up.resharding = Step(step - 1), ended_in, cut
         if step > 0:
@@ -1010,7 +1014,7 @@ class Stepper:
         self.catch_up.queue.append(Arrival(step, state=state))
         return True
 
-    def arrive_results(
+    def queue_results(
         self,
         step: Step,
         results: Payload,
@@ -1023,7 +1027,7 @@ class Stepper:
 
         `ended_in` and `cut` are as for :meth:`apply`, and `learns` as for :meth:`enter`.
         """
-        if not self.takes_more:
+        if not self.accepts_catch_up_data:
             return False
         catch_up = self.catch_up
         assert catch_up.received is not None
@@ -1038,14 +1042,14 @@ class Stepper:
         self.catch_up.expected = max(self.catch_up.expected, step)
 
     def _check_caught_up(self, now: float) -> None:
-        """Set `level` if this joiner has caught up with the members.
+        """Set `is_caught_up` if this joiner has caught up with the members.
 
         It must have applied at least one step and everything received, with nothing in transit for which the members
         would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
         CATCH_UP_GRACE_S one step's results are tolerated.
         """
         catch_up = self.catch_up
-        if catch_up.level or catch_up.awaits_epoch or catch_up.began_at is None or catch_up.received is None:
+        if catch_up.is_caught_up or catch_up.awaits_epoch or catch_up.began_at is None or catch_up.received is None:
             return
         missing = catch_up.expected - catch_up.received
-        catch_up.level = missing <= 0 or (missing == 1 and now >= catch_up.began_at + CATCH_UP_GRACE_S)
+        catch_up.is_caught_up = missing <= 0 or (missing == 1 and now >= catch_up.began_at + CATCH_UP_GRACE_S)

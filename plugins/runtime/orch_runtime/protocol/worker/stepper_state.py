@@ -36,7 +36,7 @@ class ViewProgress:
     offered: tuple[Plan, Payload] | None = None  # a plan that is not adopted yet, and its links
     is_linked: bool = False  # the newest plan's group is open, whether adopted or only offered
     assignments: ShardAssignments | None = None
-    must_check_checkpoints: bool = False  # see `LookBack`
+    must_check_checkpoints: bool = False  # see `CheckForNewerCheckpoint`
     has_sent_state: bool = False  # the worker has sent all that other members need from it
     ready_in: ViewNumber | None = None  # the newest view whose first state it has reached, owing others nothing
 
@@ -104,7 +104,7 @@ class CatchUp:
     began_at: float | None = None  # when the joiner applied its first step
     has_rehearsed: bool = False
     awaits_epoch: bool = False  # it must not join before the next epoch begins
-    level: bool = False  # it has caught up at least once
+    is_caught_up: bool = False  # it has caught up at least once
     is_closed: bool = False  # no more data is accepted, because a hello has reported the position
 
 

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 
 class UpdateStatus(Protocol):
-    """A callback that sets the checkpoint fields of :class:`orch_core.contracts.status.WorkerStatus`."""
+    """A callback that sets the checkpoint fields of :class:`orch_runtime.messages.status.WorkerStatus`."""
 
     def __call__(
         self,

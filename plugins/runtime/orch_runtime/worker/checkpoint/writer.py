@@ -232,7 +232,9 @@ class CheckpointWriter:
         measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
         measured = measured or (evaluates and self._policy.keep.best is not None and self._part_at(steps) is None)
         due = makes_up or self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
-        free = self._queue.is_free and (self._schedule.can_afford_copy() or measured) and not self._news().is_on_trial
+        free = (
+            self._queue.is_free and (self._schedule.can_afford_copy() or measured) and not self._news().is_trying_update
+        )
         return self._agreement.willing(heard, free=free, wants=due or measured)
 
     def decide(
@@ -265,7 +267,7 @@ class CheckpointWriter:
 
     def _annotate(self) -> None:
         """Have the run's start recorded, and a new best score looked for, if that is this process's task."""
-        if not self._is_first or self._news().is_on_trial:
+        if not self._is_first or self._news().is_trying_update:
             return
         if not self._has_recorded:
             self._has_recorded = True
@@ -430,7 +432,7 @@ class CheckpointWriter:
         Returns the checkpoint's name, or "" if it could not be written. With several processes, rank 0 has the result,
         and all must use the same number for the `attempt`. By default it is the next one.
         """
-        if not self._connection.is_started or self._news().is_on_trial:
+        if not self._connection.is_started or self._news().is_trying_update:
             return ""
         if self._stopped:  # the script has run on since, so only the checkpoint of that moment can be resumed
             store = self._connection.store
@@ -445,7 +447,7 @@ class CheckpointWriter:
     def claim(self, steps: int, view: ViewNumber) -> bool:
         """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
         store = self._connection.store
-        if store is None or not self._connection.store_id or self._stopped or self._news().is_on_trial:
+        if store is None or not self._connection.store_id or self._stopped or self._news().is_trying_update:
             return False
         return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
 
@@ -477,7 +479,7 @@ class CheckpointWriter:
         After a step the worker is held until the update is done, but a local rank above 0 may learn of that late.
         """
         news = self._news()
-        return news.is_on_trial and self._steps <= news.rollbacks[-1].step
+        return news.is_trying_update and self._steps <= news.rollbacks[-1].step
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
         """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""

@@ -26,7 +26,7 @@ from orch_runtime.dataplane.step.barrier import STATE_LOST
 from orch_runtime.dataplane.step.step_results import Decision
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.protocol.checkpoint.part_writers import News
-from orch_runtime.protocol.worker.stepper import REHEARSED
+from orch_runtime.protocol.worker.stepper import REHEARSAL_SHARD
 from orch_runtime.worker import accelerator
 from orch_runtime.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Observer, Provenance
 from orch_runtime.worker.internals import torch_private
@@ -95,7 +95,7 @@ class Reproducibility:
             self._left, used = watch.end(gradients, self._restored())
             if used:
                 self.found = LEFT_BEHIND.format(" and ".join(dict.fromkeys(map(str, used))))
-        if shard == REHEARSED and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
+        if shard == REHEARSAL_SHARD and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
             self.gradient_checksum = gradient_checksum(gradients)
 
     def compare(self, results: Decision) -> None:

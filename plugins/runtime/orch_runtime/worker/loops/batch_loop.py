@@ -16,7 +16,7 @@ from torch import Tensor
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
-from orch_core.curves.file_format import GRADIENT_NORM
+from orch_runtime.curves.file_format import GRADIENT_NORM
 from orch_runtime.local.step_journal import OPTIMIZER, SYNC
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader

@@ -8,7 +8,7 @@ position within an epoch is translated, because the resumed script may have anot
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.local import local_ranks
-from orch_runtime.protocol.worker.stepper import REHEARSED
+from orch_runtime.protocol.worker.stepper import REHEARSAL_SHARD
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_DATA
@@ -66,7 +66,7 @@ class LoopPosition:
     def resume_cursor(self) -> Cursor:
         """Return the cursor at which a resumed job would continue if training ended now."""
         if self.is_exhausted:
-            return self._steps.cursor.entrance(self.epoch)
+            return self._steps.cursor.at_epoch_start(self.epoch)
         if self._steps.epoch.is_fast_forwarding:  # no step has run since the job was resumed
             return self._steps.cursor
         return self.cursor_at(self.next_start)
@@ -164,7 +164,9 @@ class LoopPosition:
         is_there = before.epoch == self.epoch and start >= 0 and len(loader.order.batch(start)) == before.size
         if not is_there or local_ranks.current().rank:  # the checksum is that of slice 0
             return
-        if not loader.data_checksums(start, decision.shards, REHEARSED) & {0, decision.data_checksum}:
-            earlier = (loader.first_slice_checksum(start, decision.shards, REHEARSED, slices) for slices in SLICES)
+        if not loader.data_checksums(start, decision.shards, REHEARSAL_SHARD) & {0, decision.data_checksum}:
+            earlier = (
+                loader.first_slice_checksum(start, decision.shards, REHEARSAL_SHARD, slices) for slices in SLICES
+            )
             if decision.data_checksum not in earlier:
                 self._steps.exactness.found = OTHER_DATA

@@ -22,7 +22,7 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.cluster_state import Failure, ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.network.links import dial_and_wait
+from orch_core.network.links import dial_blocking
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
@@ -250,7 +250,7 @@ class LocalRankReceiver:
         """Receive until the connection ends, and return whether the member has found this worker too slow."""
         setting, address = self._setting, joined(order.host, order.ports[self._ranks.rank - 1])
         greeting = Greeting(follower=setting.worker, had=order.had, attempt=order.attempt)
-        with dial_and_wait(address, CONNECT_S, setting.tls_token, spares_host=True) as sock:
+        with dial_blocking(address, CONNECT_S, setting.tls_token, spares_host=True) as sock:
             with self._lock:
                 if self._order is not order:
                     return False

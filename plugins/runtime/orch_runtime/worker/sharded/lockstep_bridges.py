@@ -19,14 +19,14 @@ from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.stepper import (
-    ApplyBeside,
+    ApplyCatchUpStep,
     End,
     EnterView,
     Instructions,
+    LoadCatchUpState,
     Open,
     Reduce,
     Stepper,
-    TakeBeside,
     Task,
 )
 from orch_runtime.protocol.worker.view_plan import Plan
@@ -44,7 +44,7 @@ class FirstRankBridge(ControlBridge):
     """The bridge of local rank 0, which passes tasks, views and the leader's instructions on to the other ranks."""
 
     def __init__(self, spec: JobSpec, ranks: LocalRanks) -> None:
-        super().__init__(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
+        super().__init__(spec.shards, balances_by_speed=spec.deal != "equal", cuts=spec.cuts)
         self._ranks = ranks
         self._heard: Heard | None = None
 
@@ -126,13 +126,13 @@ class OtherRankBridge(ControlBridge):
             case tuple():
                 self._stop_keeping()
                 return EnterView(*self._await_view(sent))
-            case TakeBeside(step):
-                return TakeBeside(step, self._states.pop(step))
+            case LoadCatchUpState(step):
+                return LoadCatchUpState(step, self._states.pop(step))
             case Open(step, has_results):
                 return Open(step, self._results[step] if has_results else None)
-            case ApplyBeside(step):
+            case ApplyCatchUpStep(step):
                 del self._sizes[step]
-                return ApplyBeside(step, self._results.pop(step))
+                return ApplyCatchUpStep(step, self._results.pop(step))
         return sent
 
     def _stop_keeping(self) -> None:
@@ -188,11 +188,11 @@ def _without_payload(task: Task | None) -> Task | PlanKey | None:
     match task:
         case EnterView(plan):
             return _key_of(plan)
-        case TakeBeside():
+        case LoadCatchUpState():
             return replace(task, state=None)
         case Open(step, results):
             return Open(step, results is not None)
-        case ApplyBeside():
+        case ApplyCatchUpStep():
             return replace(task, results=None)
         case Reduce(step, _, index):
             return Reduce(step, (), index)

@@ -165,7 +165,7 @@ class Alignment:
         captured = self._state.comparable()
         tensors = [*(captured.tensors[index] for index in captured.shared_indices), *self._uncompared()]
         own = self._summary(plan, captured, tensors)
-        summaries = together("comparing states", partial(_gather, group, step, self._state.cursor.mark, own))
+        summaries = together("comparing states", partial(_gather, group, step, self._state.cursor.checksum, own))
         parts = tuple(BarrierPart(one.member, digests=one.compared, stamp=one.stamp) for one in summaries)
         is_damaged = Decision(step, 0, parts, 0).difference is not None
         if (uneven := _uneven_change(summaries, plan)) and not plan.index:

@@ -14,14 +14,14 @@ from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import Kind
 from orch_runtime.protocol.sharding.shard_assignment import Move
-from orch_runtime.protocol.worker.stepper import Fetch, Give, MoveState
+from orch_runtime.protocol.worker.stepper import Fetch, MoveState, SendState
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, OwnCopies, OwnTensors
 
 logger = logging.getLogger(__name__)
 
 
-def give(links: PeerGroup, task: Give, reducer: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
+def give(links: PeerGroup, task: SendState, reducer: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
     """Send each member in `task` what it lacks: the last step's decision, its full results, or the state."""
     decision, results = reducer.decision, reducer.results
     blobs: dict[int, Blob] = {}

@@ -44,22 +44,22 @@ from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import Writers, alone
 from orch_runtime.protocol.job_summary import MIXED_HARDWARE, OTHER_HARDWARE
 from orch_runtime.protocol.worker.stepper import (
-    ApplyBeside,
+    ApplyCatchUpStep,
+    CheckForNewerCheckpoint,
     EnterView,
     FallBack,
     Fetch,
-    Give,
-    LookBack,
+    LeaveLoops,
+    LoadCatchUpState,
     MoveState,
     Open,
-    Over,
     Pass,
+    ReceiveState,
     Reduce,
     Restore,
     SaveAlone,
+    SendState,
     Stepper,
-    Take,
-    TakeBeside,
     Task,
 )
 from orch_runtime.worker import accelerator
@@ -328,7 +328,7 @@ class StepDriver:
             stepper.begin(entrance=False, stops=True)
         task = self._run_between_steps()
         self._bridge.tell(stops=None)
-        return isinstance(task, Over)
+        return isinstance(task, LeaveLoops)
 
     def find_start(self, epoch: int, find: Callable[[PartialEpoch], int | str]) -> None:
         """Move the cursor to where a checkpoint from the middle of `epoch` continues, if one has just been restored.
@@ -342,7 +342,7 @@ class StepDriver:
         if isinstance(found := find(left), int):
             self.history.cursor = replace(self.cursor, offset=found)
         else:
-            self.history.cursor, arrival.restart_reason = self.cursor.entrance(self.cursor.epoch), found
+            self.history.cursor, arrival.restart_reason = self.cursor.at_epoch_start(self.cursor.epoch), found
             self.history.stream = None
             self.epoch.restart()
 
@@ -525,7 +525,7 @@ class StepDriver:
         sums = {name: total for name, (total, _) in totals.rows.items()}
         self._state.reducer.report(shard, sums, {name: weight for name, (_, weight) in totals.rows.items()})
         with self._bridge as stepper:
-            stepper.passed(shard)
+            stepper.pass_finished(shard)
 
     @property
     def evaluated(self) -> Mapping[str, float]:
@@ -668,7 +668,7 @@ class StepDriver:
         took_s = time.perf_counter() - self.work.began
         self.work.passes_s += took_s
         with self._bridge as stepper:
-            stepper.passed(shard, int(1e6 * took_s))
+            stepper.pass_finished(shard, int(1e6 * took_s))
         failpoints.reach("contributed", self._state.reducer.step)
 
     def _contribute_zeros(self, task: Pass) -> None:
@@ -679,7 +679,7 @@ class StepDriver:
         nothing = [None] * len(self._prepared.parameters)
         self._state.reducer.contribute(shard, nothing, self._state.reducer.start_buffers, {}, 0.0)
         with self._bridge as stepper:
-            stepper.passed(shard)
+            stepper.pass_finished(shard)
 
     def report_post_backward(self, *, after_loop: bool = False) -> None:
         """Report the values that the post-backward code has logged, for display and for choosing the best checkpoint.
@@ -703,11 +703,11 @@ class StepDriver:
             self.work.waits.append((began, ended))
         return task
 
-    def _run_between_steps(self, is_done: Callable[[], bool] = lambda: False) -> Open | Pass | Over | None:
+    def _run_between_steps(self, is_done: Callable[[], bool] = lambda: False) -> Open | Pass | LeaveLoops | None:
         """Run tasks until one needs the script, and return that task; None as soon as `is_done()`. Raises Ended."""
         while not is_done():
             task = self._wait_for_task()
-            if isinstance(task, Open | Pass | Over):
+            if isinstance(task, Open | Pass | LeaveLoops):
                 return task
             self._try_in_view(partial(self._do, task))
         return None
@@ -735,29 +735,29 @@ class StepDriver:
                 links.enter_view(plan, group)
                 state.reducer.enter_view(group, [member.address for member in plan.view.members])
                 state.enter_view(plan, lost)
-            case Give():
+            case SendState():
                 state.give(task, links)
-            case Take():
+            case ReceiveState():
                 if state.take(task, links) and not state.is_joinable:
                     why = "only workers that have begun the epoch can continue from its state of"
                     self.give_way(f"{why} {self.cursor}")  # a job does not pause here, so it joined otherwise
-            case TakeBeside(_, snapshot):
+            case LoadCatchUpState(_, snapshot):
                 state.follow(snapshot)
             case Restore(names):
                 state.restore(names)
             case SaveAlone():
                 self._save_alone()
-            case LookBack():
+            case CheckForNewerCheckpoint():
                 look = partial(self._checkpoints.reader.newer_than, self.global_step, self._stepper.last_step.ended_in)
                 if name := self._ranks.decided("looking for a newer checkpoint", look):
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
-                    stepper.looked_back()
+                    stepper.found_no_newer_checkpoint()
             case FallBack():
                 state.fall_back()
             case MoveState():
                 state.move(task, links)
-            case ApplyBeside(_, results):
+            case ApplyCatchUpStep(_, results):
                 self._end.apply_received(results, self.work)
             case _:
                 raise AssertionError(f"{task} came to a script that is {self._stepper.stage.value}")
@@ -822,7 +822,9 @@ class StepDriver:
         self._state.leave_batches()
         self.gradients.stop_watching()
         self._checkpoints.end(self._stepper.last_step.ended_in, self._state.snapshot)
-        self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now runs no more steps
+        self.history.cursor = self.cursor.at_epoch_start(
+            self.cursor.epoch
+        )  # a worker that joins now runs no more steps
         self._bridge.tell_now(done=self.finished(), left=self.applied)
         with suppress(Ended):
             self._run_between_steps()

@@ -20,7 +20,7 @@ from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.step_results import Decision, Results, means_of
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
-from orch_runtime.protocol.worker.stepper import REHEARSED, Fetch, Pass, Stepper
+from orch_runtime.protocol.worker.stepper import REHEARSAL_SHARD, Fetch, Pass, Stepper
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch
 from orch_runtime.worker.sharded.local_agreement import combined_checksum
@@ -72,7 +72,7 @@ class StepWork:
     def record_data_checksum(self, data_checksum: int) -> None:
         """Record the checksum of the current pass's data, if the pass is over shard 0."""
         assert self.task is not None
-        if self.task.shard == REHEARSED:
+        if self.task.shard == REHEARSAL_SHARD:
             self.data_checksum, self.rehearsed = data_checksum, self.task.rehearsal
 
 
@@ -132,7 +132,7 @@ class StepEnd:
         return BarrierPart(
             is_scored=is_scored,
             missed_save=self._checkpoints.has_missed,
-            stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
+            stop=not is_survey and stepper.votes_to_end(wanted=stop),  # a script expects a step in each epoch
             digests=self.comparison.digests(plan) if is_step else None,
             compares=is_scored or ((is_step or state.lineage.drifts) and self.comparison.requests),
             stamp=state.lineage.stamp,
@@ -162,7 +162,7 @@ class StepEnd:
         """
         cursor = self._state.cursor
         if cursor.kind is ExchangeKind.UPDATE:
-            self._state.owners.exchange(self._links.group, self._stepper.next_step, cursor.mark)
+            self._state.owners.exchange(self._links.group, self._stepper.next_step, cursor.checksum)
         with self._bridge as stepper:
             if not stepper.summed():
                 raise ViewBroken("the view has ended before the barrier")
@@ -188,10 +188,10 @@ class StepEnd:
             results = reducer.finish_from(Results.decode(blob))
         else:
             results = reducer.finish_by(Decision.decode(blob))
-            if (keep or task.on_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
+            if (keep or task.forward_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
                 results = self._with_values(results)
-            if task.on_to:
-                pass_on = partial(state_transfers.pass_on, links, task.step, results, task.on_to)
+            if task.forward_to:
+                pass_on = partial(state_transfers.pass_on, links, task.step, results, task.forward_to)
                 together("forwarding a step's results", pass_on)
         self._apply(results, work, keep=keep)
 
@@ -251,7 +251,7 @@ class StepEnd:
 
         def advance(stepper: Stepper) -> bool:
             if beside:
-                stepper.apply_beside(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
+                stepper.apply_catch_up_step(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
             elif not stepper.apply(step, shards, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keep):
                 return False
             if not is_step:  # under the same lock, or a status could count this exchange as a training step
@@ -373,6 +373,6 @@ class StepEnd:
         if self._stepper.last_step.reassigned:
             if self._links.is_first:
                 telemetry.DEAL_CHANGES.add(1)  # one of all members counts it
-            mine = len(self._stepper.dealt(self._stepper.next_step))
+            mine = len(self._stepper.assigned_shards(self._stepper.next_step))
             costs = list(results.costs)
             logger.info("event=deal-changed step=%d mine=%d costs_us=%s", self._stepper.next_step, mine, costs)

@@ -29,7 +29,7 @@ from orch_runtime.dataplane.tensors.buffer_pool import empty, release_free_memor
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.lineage import Lineage, number_of
-from orch_runtime.protocol.worker.stepper import Give, MoveState, Stepper, Take
+from orch_runtime.protocol.worker.stepper import MoveState, ReceiveState, SendState, Stepper
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.storage_format import Stored
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
@@ -425,12 +425,12 @@ class TrainingState:
             stamp=self.lineage.stamp,
         )
 
-    def give(self, task: Give, links: MemberLinks) -> None:
+    def give(self, task: SendState, links: MemberLinks) -> None:
         """Send the state, or only the previous step's results, to the members that lack them. Raises ViewBroken."""
         give = partial(state_transfers.give, links.to_others, task, self.reducer, self.snapshot)
         links.agreement.together("sending a state", give)
         with self._bridge as stepper:
-            stepper.given()
+            stepper.state_sent()
 
     def move(self, task: MoveState, links: MemberLinks) -> None:
         """Send and receive the strategy state of shards that are reassigned to other members. Raises ViewBroken."""
@@ -443,7 +443,7 @@ class TrainingState:
 
     # ---------------------------------------------------------------- replacing the state
 
-    def take(self, task: Take, links: MemberLinks) -> bool:
+    def take(self, task: ReceiveState, links: MemberLinks) -> bool:
         """Receive the state from a member of the view.
 
         Return False if the view has ended meanwhile. Raises ViewBroken.
@@ -464,7 +464,7 @@ class TrainingState:
         taken = self._bridge.adopt(
             "adopting a state",
             new.history.cursor,
-            lambda stepper: stepper.take(
+            lambda stepper: stepper.adopt_state(
                 new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in
             ),
         )
@@ -475,7 +475,7 @@ class TrainingState:
     def follow(self, new: Snapshot) -> None:
         """Adopt the state that a member has sent to this joiner outside the view."""
         with self._bridge as stepper:
-            stepper.go_on_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+            stepper.resume_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
             self._bridge.tell(cursor=new.history.cursor)
         self._read(new)
 
@@ -505,7 +505,7 @@ class TrainingState:
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins)
         over = snapshot.over if self._checkpoints.reader.is_repeated_end(stored) else ""
         if over:  # like a worker that joins after the last step, wherever the script has left its loops
-            snapshot.history.cursor = snapshot.history.cursor.entrance(snapshot.history.cursor.epoch)
+            snapshot.history.cursor = snapshot.history.cursor.at_epoch_start(snapshot.history.cursor.epoch)
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
         self._bridge.tell(read_older=read_older)

@@ -2,9 +2,9 @@
 
 ::
 
-    script's thread     task = bridge.next(); with bridge as stepper: stepper.passed(...)
+    script's thread     task = bridge.next(); with bridge as stepper: stepper.pass_finished(...)
     control thread      position = bridge.close(); bridge.offer(plan, group)
-    a joiner's link     bridge.arrive_state(...); bridge.arrive_results(...)
+    a joiner's link     bridge.queue_state(...); bridge.queue_results(...)
 
 The control thread is woken as soon as the stepper has news for the leader.
 """
@@ -35,7 +35,7 @@ from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
 from orch_runtime.protocol.worker.member import EVICTED
-from orch_runtime.protocol.worker.stepper import ApplyBeside, End, Instructions, Pass, Reduce, Stepper, Task, Wait
+from orch_runtime.protocol.worker.stepper import ApplyCatchUpStep, End, Instructions, Pass, Reduce, Stepper, Task, Wait
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.state_difference import OwnTensors
@@ -126,7 +126,7 @@ class Reading:
     has_shard_state: bool  # it holds the sync strategy's state for some shards
     settled: bool  # optimizer state is where it should be
     follows: bool  # it is a joiner: it received its state outside a view
-    level: bool  # the joiner has caught up with the members
+    is_caught_up: bool  # the joiner has caught up with the members
 
 
 class Ended(Exception):
@@ -145,7 +145,12 @@ class ControlBridge:
     """
 
     def __init__(
-        self, shards: int, wake: Callable[[], None] = lambda: None, *, costs_count: bool = True, cuts: Reshardings = ()
+        self,
+        shards: int,
+        wake: Callable[[], None] = lambda: None,
+        *,
+        balances_by_speed: bool = True,
+        cuts: Reshardings = (),
     ) -> None:
         self.wake = wake
         self.leave: Callable[[int, str], None] = _stay  # ends the process
@@ -155,7 +160,7 @@ class ControlBridge:
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
         self.has_leavers = False  # see `Instructions`
         self.decided: Mapping[str, str] = {}  # the decisions in the newest cluster state
-        self._stepper = Stepper(shards, costs_count=costs_count)
+        self._stepper = Stepper(shards, balances_by_speed=balances_by_speed)
         self._cuts = cuts  # as `--shards` plans them
         self._changed = threading.Condition()
         self._waiting = 0  # threads
@@ -174,7 +179,7 @@ class ControlBridge:
 
     @classmethod
     def of(cls, spec: JobSpec) -> "ControlBridge":
-        return cls(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
+        return cls(spec.shards, balances_by_speed=spec.deal != "equal", cuts=spec.cuts)
 
     def __enter__(self) -> Stepper:
         self._changed.acquire()
@@ -195,7 +200,7 @@ class ControlBridge:
             self._waiting -= 1
 
     def _wake_if_there_is_news(self) -> None:
-        news = (self._stepper.view.ready_in, self._stepper.catch_up.level, self._stepper.share.settled)
+        news = (self._stepper.view.ready_in, self._stepper.catch_up.is_caught_up, self._stepper.share.settled)
         if news != self._news:
             if news[0] != self._news[0] and self._told.cursor is not None:
                 self._held_evaluations = self._told.cursor.evaluations
@@ -224,7 +229,7 @@ class ControlBridge:
                         continue
                     case End():
                         raise Ended
-                    case ApplyBeside(step):
+                    case ApplyCatchUpStep(step):
                         self._sizes.pop(step, None)
                     case Pass() | Reduce() if self._told.paused:
                         self.clear_doing()
@@ -292,7 +297,7 @@ class ControlBridge:
     ) -> None:
         """Report a broken link that the script's thread found. From now on no group is open."""
         with self as stepper:
-            first = stepper.lose()
+            first = stepper.mark_view_broken()
             if first:
                 self._lost = Lost(view, peer, silent, quiet)
         if first:
@@ -362,21 +367,21 @@ class ControlBridge:
         The script's first pass may take a minute if it compiles the model.
         """
         with self._changed:
-            while self._is_full() and self._stepper.takes_more:
+            while self._is_full() and self._stepper.accepts_catch_up_data:
                 self._wait()
 
     def _is_full(self) -> bool:
         waiting = sum(self._sizes.values())
         return waiting > ARRIVED_BYTES and waiting > spare_bytes()
 
-    def arrive_state(self, state: Snapshot) -> bool:
+    def queue_state(self, state: Snapshot) -> bool:
         """Hand a completely received state to the stepper. Return False if it came too late to be used."""
         with self as stepper:
-            if is_accepted := stepper.arrive_state(state.step, state, state.ended_in, state.cut):
+            if is_accepted := stepper.queue_state(state.step, state, state.ended_in, state.cut):
                 self._received_cursor = state.history.cursor
             return is_accepted
 
-    def arrive_results(self, results: Results, size: int) -> bool:
+    def queue_results(self, results: Results, size: int) -> bool:
         """Hand the next step's results, of `size` bytes, to the stepper.
 
         Return False if they came too late to be used.
@@ -387,7 +392,7 @@ class ControlBridge:
             self._sizes[step] = size
             if cursor is not None:
                 cut = planned_resharding(self._cuts, cursor, step, stepper.catch_up.resharding.number) or cut
-            if not stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns):
+            if not stepper.queue_results(step, results, ViewNumber(results.ended_in), cut, learns=learns):
                 return False
             if cursor is not None and learns:
                 self._received_cursor = cursor.after_iteration()
@@ -433,8 +438,8 @@ class ControlBridge:
 
         `living` lists the living members. `awaits` means that the job expects more members.
         """
-        is_on_trial = orders.hold is not None and orders.hold.is_trial
-        self.news = News(orders.save, living, awaits, orders.rollbacks, is_on_trial, orders.stop, orders.too_few)
+        is_trying_update = orders.hold is not None and orders.hold.is_trial
+        self.news = News(orders.save, living, awaits, orders.rollbacks, is_trying_update, orders.stop, orders.too_few)
         self.has_leavers = orders.has_leavers
         if orders.writes_frozen:
             self.own_tensors.must_copy.set()
@@ -443,7 +448,7 @@ class ControlBridge:
         with self as stepper:
             if self._job_runs is None or (job_runs and self._told.announcement is None):
                 self._job_runs = job_runs
-            stepper.hear(orders)
+            stepper.set_instructions(orders)
 
     def read(self) -> Reading:
         with self._changed:
@@ -456,12 +461,12 @@ class ControlBridge:
                 self._held_evaluations,
                 stepper.begun,
                 stepper.exchanges,
-                stepper.dealt(stepper.next_step),
+                stepper.assigned_shards(stepper.next_step),
                 stepper.pass_us,
                 stepper.has_shard_state,
                 stepper.settled,
-                stepper.follows,
-                stepper.level,
+                stepper.has_catch_up_state,
+                stepper.is_caught_up,
             )
 
     def take_lost(self) -> Lost | None:

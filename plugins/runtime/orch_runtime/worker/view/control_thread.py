@@ -26,13 +26,13 @@ from orch_core.contracts.address import split
 from orch_core.contracts.cluster_state import ClusterState, Failure, Recovery, View, ViewMember
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import LARGE_JOB, ViewNumber, WorkerId, worker_order
-from orch_core.contracts.status import Progress, WorkerStatus
 from orch_runtime import recovery_spans
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import write_view
 from orch_runtime.local.own_code import is_orch_file
 from orch_runtime.local.priority import raise_priority
+from orch_runtime.messages.status import Progress, WorkerStatus
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker import leaderless
@@ -145,7 +145,7 @@ class ControlThread:
         self._formed: ViewNumber | None = None  # the newest view that has formed
         self._lost_at: float | None = None
         self._noted = ViewNumber(0)  # the newest view that is recorded on disk
-        self._level = False
+        self._is_caught_up = False
         self._opened_evaluations = 0  # see `WorkerStatus`
         self._clock = RecoveryClock()
         self._recovery: Recovery | None = None
@@ -331,7 +331,7 @@ class ControlThread:
             stops=told.stops,
             paused=told.paused or told.held is not None,
             saved=bool(told.goes_with),
-            is_on_trial=self._bridge.news.is_on_trial,
+            is_trying_update=self._bridge.news.is_trying_update,
         ):
             case leaderless.SendVote(vote, peers) if view is not None:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
@@ -386,8 +386,8 @@ class ControlThread:
                 self._receiver.start()
             return
         joiner = self._receiver.follower
-        if not self._level and not joiner.needs_feeding(level=reading.level):
-            self._level = self._status_due = True
+        if not self._is_caught_up and not joiner.needs_feeding(is_caught_up=reading.is_caught_up):
+            self._is_caught_up = self._status_due = True
             logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
         if reading.follows and applied is not None:
             self._handle(Fed(applied, joiner.transfer_s))
@@ -467,7 +467,7 @@ class ControlThread:
     def _open_group(self, plan: Plan) -> None:
         group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
         self._group = (plan, group)
-        telemetry_sampling.note_size(len(plan.view.members))
+        telemetry_sampling.record_job_size(len(plan.view.members))
         journal.STEPS.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
         self._bridge.offer(plan, group)
@@ -591,7 +591,7 @@ class ControlThread:
         if view is None:
             self._handle(event)
         else:
-            self._view, self._feeders = view, cluster_state.feeders
+            self._view, self._feeders = view, cluster_state.state_sources
             if self._receiver is not None:
                 self._receiver.seen(view.workers)
             self._see(view, event)

@@ -312,7 +312,7 @@ class Peers:
                 raise
             self._lost(view, peer.worker, error)
             return
-        links.limit_silence(sock, 0)
+        links.set_ack_timeout(sock, 0)
         self._watch.add(view, peer.worker, sock)
         group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
         self._listener.happened(LinkOpened(view, peer.worker))
@@ -331,7 +331,7 @@ class Peers:
         def accepted(sock: socket.socket) -> None:
             nonlocal is_accepted
             is_accepted = True
-            links.limit_silence(sock, silence_ms)
+            links.set_ack_timeout(sock, silence_ms)
             self._listener.happened(LinkAccepted(view, peer.worker))
 
         while True:

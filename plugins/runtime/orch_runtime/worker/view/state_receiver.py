@@ -3,8 +3,8 @@
 ::
 
     StateReceiver(...).start()  a thread dials one member and requests the state
-    bridge.arrive_state()       the script may install the state
-    bridge.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
+    bridge.queue_state()       the script may install the state
+    bridge.queue_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
     stop()                      the worker is a member now, or the process ends
 
 :class:`orch_runtime.protocol.worker.catch_up.Joiner` decides which member to ask, and what to do if that member is
@@ -26,7 +26,7 @@ from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.network.links import dial_and_wait
+from orch_core.network.links import dial_blocking
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
 from orch_runtime.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind, bytes_of
@@ -140,7 +140,7 @@ class StateReceiver:
 
     def _receive_from(self, member: ViewMember) -> None:
         """Receive from `member` until nothing more is needed. Raises OSError, EOFError and MalformedMessage."""
-        with dial_and_wait(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
+        with dial_blocking(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
             with self._changed:
                 if self._stopped:
                     return
@@ -192,7 +192,7 @@ class StateReceiver:
     def _take_state(self, sock: socket.socket, header: Header) -> bool:
         state, size = read_state(sock, header, self._bridge.own_tensors)
         self._await_other_ranks(Step(state.step - 1))
-        if not self._bridge.arrive_state(state):
+        if not self._bridge.queue_state(state):
             return False
         self.follower.had = Step(state.step - 1)
         logger.info("event=follows worker=%s step=%d bytes=%d", self._me, state.step, size)
@@ -209,7 +209,7 @@ class StateReceiver:
         if self.follower.had is not None and header.step <= self.follower.had:
             return True  # already received from the previous member
         self._await_other_ranks(Step(header.step))
-        if not self._bridge.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
+        if not self._bridge.queue_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
             return False
         self.follower.had = Step(header.step)
         self._wake()

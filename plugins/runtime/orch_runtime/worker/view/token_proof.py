@@ -18,7 +18,7 @@ import hmac
 import secrets
 import socket
 
-from orch_core.network.tls import Sealed
+from orch_core.network.tls import TlsSocket
 from orch_runtime.worker.view.greetings import exactly
 
 OPENING = b"orch"  # a server tells TLS from a plain connection by the first byte, so that must not be random
@@ -56,7 +56,7 @@ async def admit(sock: socket.socket, token: str, address: str) -> None:
 
 
 def _has_tls(sock: object) -> bool:
-    return isinstance(sock, Sealed)
+    return isinstance(sock, TlsSocket)
 
 
 def _respond(token: str, address: str, nonce: bytes, answer: bytes) -> bytes:
