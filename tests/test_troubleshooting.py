@@ -1,6 +1,6 @@
 """Checks that the messages quoted by the troubleshooting page exist in the source.
 
-Each line of a `text` block on that page is an excerpt of one message, with `...` in place of the parts that vary.
+Each line of a `text` block on that page quotes one message, with `<a name>` or `...` for each part that varies.
 """
 
 import ast
@@ -14,6 +14,8 @@ TREE = Path(__file__).parents[1]
 PAGE = (TREE / "docs/guide/troubleshooting.md").read_text()
 QUOTES = "".join(re.findall(r"^```text\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)).splitlines()
 SOURCES = ("orch_core/**/*.py", "plugins/*/orch_*/**/*.py")
+# The source builds these endings separately, and inserts them into the last field of a message.
+ENDINGS = ("its <number> restarts within 10 minutes are used up",)
 
 
 def strings_in(node: ast.AST) -> Iterator[str]:
@@ -31,7 +33,14 @@ def strings_in(node: ast.AST) -> Iterator[str]:
 
 
 def has_message(source: str, quote: str) -> bool:
-    """Return whether one string literal in the source contains all fixed parts of the quote, in order."""
+    """Return whether one string literal in the source contains all fixed parts of the quote, in order.
+
+    An ending that is listed in ENDINGS is looked up separately in the same source.
+    """
+    for ending in ENDINGS:
+        if quote.endswith(f" {ending}"):
+            return has_message(source, quote.removesuffix(ending) + "...") and has_message(source, ending)
+    quote = re.sub(r"<[a-z ]+>", "...", quote)
     if not all(word in source for word in re.findall(r"\w+", quote)):  # parsing every file would take seconds
         return False
     pattern = ".+".join(map(re.escape, quote.split("...")))
@@ -48,8 +57,8 @@ def test_every_quoted_message_exists_in_the_source(sources: list[str]) -> None:
     assert [quote for quote in QUOTES if not any(has_message(source, quote) for source in sources)] == []
 
 
-def test_a_quote_matches_a_message_but_not_a_docstring_or_a_reworded_message() -> None:
-    quote = "job ... is running"
+@pytest.mark.parametrize("quote", ["job ... is running", "job <name> is running"])
+def test_a_quote_matches_a_message_but_not_a_docstring_or_a_reworded_message(quote: str) -> None:
     assert has_message('print(f"job {name} is " "running")', quote)
     assert not has_message('"""The job mine is running."""', quote)
     assert not has_message('print(f"job {name} is still running")', quote)

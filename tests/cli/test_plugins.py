@@ -90,7 +90,7 @@ def test_a_new_plugin_keeps_all_rules(made: GeneratedPlugin) -> None:
     done = made.orch("plugins", "check", "sync:mine", "--sync-opt", "ratio=0.05")
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.startswith("sync plugin 'mine' (orch-sync-mine 0.1.0)\n")
-    assert "it sends 5.0 % of what all-reduce sends" in done.stdout
+    assert "the strategy sends 5.0 % as many bytes as all-reduce" in done.stdout
     assert "broken" not in done.stdout
 
 

@@ -143,7 +143,7 @@ class Slurm(GroupLauncher):
     def why_pending(self) -> str:
         self._list.refresh()
         reasons = ", ".join(sorted({self._list.agents[one].reason for one in self._waiting()} - {"None"}))
-        return reasons and f"its reason is {reasons}, which `man squeue` explains"
+        return reasons and f"Slurm's reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
         """Send an agent SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default)."""

@@ -330,7 +330,7 @@ def test_what_slurm_refuses_is_one_sentence(site: Site, monkeypatch: pytest.Monk
 
 def test_people_hear_why_jobs_wait(site: Site) -> None:
     site.queue("7|PD||Priority", "8|PD||None", "9|PD||Priority", "10|F|a|NonZeroExitCode")
-    assert orch_make_launcher("", {}, site.command).why_pending().startswith("its reason is Priority, which")
+    assert orch_make_launcher("", {}, site.command).why_pending().startswith("Slurm's reason is Priority, which")
 
 
 def test_options_may_be_typed_as_for_sbatch(site: Site) -> None:

@@ -17,6 +17,21 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.cli import ProgressLine, sync_options
 
 CHECKS = "orch_testing.sync_runner"
+# The text that the terminal shows for each check. The keys are the names of the checks, which `--json` prints.
+DESCRIPTIONS = {
+    "reduce keeps the rules": "reduce follows the rules for sync strategies",
+    "every kind of parameter goes through": "reduce accepts bfloat16, float64 and complex64 parameters",
+    "it is what its class says": "the class attributes is_mean and reads_grad_later match what reduce does",
+    "any number of workers gives the same bits": "the result does not depend on the number of workers",
+    "any deal gives the same bits": "the result does not depend on which worker computes which shard",
+    "a death in the step gives the same bits unless shard state was lost": (
+        "a worker's death does not change the result, unless tensors stored with comm.stage are lost"
+    ),
+    "a joining worker gives the same bits": "adding a worker does not change the result",
+    "a step without gradients goes through": "the result is finite even if every parameter's .grad is None",
+    "the same inputs give the same bits": "two runs with the same inputs give the same result",
+    "measuring what it sends": "measuring how many bytes the strategy sends",
+}
 
 
 @click.command("check")
@@ -77,7 +92,9 @@ class Report:
                 self._end(what, broken)
             case {"sent": float(share)}:
                 self._sent = share
-                self._print(f"it sends {100 * share:.1f} % of what all-reduce sends (two workers, a shard each)")
+                self._print(
+                    f"the strategy sends {100 * share:.1f} % as many bytes as all-reduce (two workers, one shard each)"
+                )
             case {"left_out": int(number)} if number:
                 self._print(f"the other {number} checks run once this one passes")
             case {"died": str(how)}:
@@ -88,7 +105,7 @@ class Report:
 
     def _end(self, what: str, broken: Sequence[Mapping[str, Any]]) -> None:
         self._checks.append({"check": what, "broken": broken})
-        self._print(f"  {'broken' if broken else 'ok':<6}  {what}")
+        self._print(f"  {'broken' if broken else 'ok':<6}  {DESCRIPTIONS.get(what, what)}")
         for one in broken:
             self._print(f"          {one['sentence']}")
             if "file" in one:
@@ -99,7 +116,7 @@ class Report:
             click.echo(text)
 
     def _show_running(self) -> None:
-        self._line.show(f"  ...     {self._running}")
+        self._line.show(f"  ...     {DESCRIPTIONS.get(self._running, self._running)}")
 
 
 def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]:

@@ -420,7 +420,9 @@ class MainStatements:
                 say(f"{due['site']} has run now: the last main worker had not completed it after step {step}")
         if lost:
             listed = ", ".join(f"{site} ({why})" for site, why in lost.items())
-            self._warn(f"the last main worker ended after step {step}; saves or logs may be missing or torn: {listed}")
+            self._warn(
+                f"the last main worker ended after step {step}; saves or logs may be missing or incomplete: {listed}"
+            )
         if certain and is_end:
             self._session.at_script_end.append(functools.partial(_fail, certain))
 

@@ -113,7 +113,10 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
             remedy, waited_for = wording.remedy(one, job), one.event(EventKind.WAITING)
             if waited_for is not None:
                 evict = f"orch evict {waited_for.worker} --dead {job}"
-                remedy += f"; the job waits, as only it may have the state. If it is gone for good, type: {evict}"
+                remedy += (
+                    f"; the job waits because {waited_for.worker} may have the only copy of the current weights. "
+                    f"If that worker is permanently lost, run: {evict}"
+                )
             text = wording.title(one, names_hosts=names_hosts)
             if one.kind is Kind.PARTITION:  # only a worker that joins shows that it is over
                 text = f"at step {one.step}: {text}, which may still keep a replacement from joining"
