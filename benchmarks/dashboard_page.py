@@ -53,7 +53,7 @@ def dashboard(simulated: int) -> Iterator[tuple[str, psutil.Process, LiveJob | N
 
 
 def visit(browser: Browser, address: str) -> tuple[Tab, float]:
-    """Open the Overview, and return how long it took until its charts were visible."""
+    """Open the Overview, and return how long it took until the charts of its first screen were visible."""
     tab, began = Tab(browser.new_page(), address), time.monotonic()
     tab.page.goto(address)
     tab.page.wait_for_function("() => document.documentElement.dataset.ready")  # a locator looks only twice a second
@@ -74,15 +74,19 @@ def cores(server: psutil.Process, seconds: float) -> float:
 
 
 def visits(browser: Browser, address: str, server: psutil.Process, count: int) -> dict[str, float]:
-    took_s, memory = [], []
+    took_s, whole_s, memory = [], [], []
     for number in (2, count):
         for _ in range(number):
             tab, seconds = visit(browser, address)
+            shown_at = time.monotonic()
+            wait_until(tab.page.locator(".card-logged canvas").count, "the last chart", timeout_s=60, interval_s=0.1)
+            whole_s.append(seconds + time.monotonic() - shown_at)
             tab.close()
             took_s.append(seconds)
         time.sleep(FREED_S)
         memory.append(memory_mib(server))
     found = {"first_visit_s": took_s[0], "later_visit_s": statistics.median(took_s[1:])}
+    found["later_whole_page_s"] = statistics.median(whole_s[1:])
     return found | {"memory_mib": memory[0], "memory_after_visits": memory[1] / memory[0]}
 
 
@@ -91,6 +95,7 @@ def viewers(browser: Browser, address: str, server: psutil.Process, seconds: flo
     tabs: list[Tab] = []
     for count in (1, 5):
         tabs += [visit(browser, address)[0] for _ in range(count - len(tabs))]
+        tabs[-1].is_drawn("logged")  # building the page is part of the visit
         before, began = tabs[0].page.evaluate(UPDATES), time.monotonic()
         found[f"cores_for_{count}"] = cores(server, seconds) - idle
         found[f"updates_per_s_for_{count}"] = (tabs[0].page.evaluate(UPDATES) - before) / (time.monotonic() - began)

@@ -5,6 +5,7 @@ The dashboard is not part of the job. It gets the status and sends commands thro
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import logging
 import os
@@ -203,6 +204,11 @@ class Job:
             env={**os.environ, "ORCH_HOME": str(self.folder.parent)},
             limit=LINE_LIMIT,
         )
+
+
+def name_digest(name: str) -> str:
+    """Return the digest of a job's name, by which a tab recognizes its job's dashboard without a token."""
+    return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def _host(described: Mapping[str, Any], *, moves: bool) -> str:

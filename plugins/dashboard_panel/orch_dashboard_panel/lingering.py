@@ -9,26 +9,29 @@ import asyncio
 import contextlib
 import os
 import socket
+import struct
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from orch_dashboard_panel.process import LINGERS
 
 LIMIT_S = 3600.0
 RELOAD_S = 5.0  # a tab that is being reloaded has this long to connect again
-DELIVERY_S = 1.5  # for the result to reach the tabs
 POLL_S = 0.5
 EXIT_S = 10.0  # the longest wait for a lingering dashboard to free its port
 
 
-async def linger(port: int, count_tabs: Callable[[], int], is_current: Callable[[], bool]) -> None:
+async def linger(
+    port: int, finish: Callable[[], Awaitable[None]], count_tabs: Callable[[], int], is_current: Callable[[], bool]
+) -> None:
     """Let the parent process exit, and return when the dashboard on `port` is no longer needed.
 
     Args:
         port: The port of the pages.
+        finish: The work that the parent must wait for. A dashboard that starts meanwhile waits for the port.
         count_tabs: Returns the number of open tabs.
-        is_current: Returns whether the job's folder still belongs to the run that the dashboard shows.
+        is_current: Returns whether the dashboard still shows the job's latest state.
     """
     with socket.socket(socket.AF_UNIX) as listener:
         try:
@@ -37,16 +40,16 @@ async def linger(port: int, count_tabs: Callable[[], int], is_current: Callable[
             return
         listener.listen()
         listener.setblocking(False)
-        await asyncio.sleep(DELIVERY_S)
+        os.dup(listener.fileno())  # connections stay open until this process exits, which is what `evict` waits for
+        await finish()
         _release_parent()
         began = viewed_at = time.monotonic()
-        while is_current() and time.monotonic() < min(began + LIMIT_S, viewed_at + RELOAD_S):
-            with contextlib.suppress(TimeoutError):
-                successor, _ = await asyncio.wait_for(asyncio.get_running_loop().sock_accept(listener), POLL_S)
-                successor.detach()  # it stays open until this process exits, which is what `evict` waits for
-                return
+        while is_current() and not _is_evicted(listener):
             if count_tabs():
                 viewed_at = time.monotonic()
+            if time.monotonic() > min(began + LIMIT_S, viewed_at + RELOAD_S):
+                return
+            await asyncio.sleep(POLL_S)
 
 
 def evict(port: int) -> None:
@@ -54,7 +57,23 @@ def evict(port: int) -> None:
     with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(OSError):
         connection.settimeout(EXIT_S)
         connection.connect(_address(port))
-        connection.recv(1)
+        if _is_own(connection):
+            connection.recv(1)
+
+
+def _is_evicted(listener: socket.socket) -> bool:
+    """Return whether another dashboard of this user has asked for the port."""
+    with contextlib.suppress(BlockingIOError), listener.accept()[0] as successor:
+        if _is_own(successor):
+            successor.detach()
+            return True
+    return False
+
+
+def _is_own(connection: socket.socket) -> bool:
+    """Return whether the peer belongs to this user. Anybody else who took the port would get the open tabs' cookies."""
+    _pid, user, _group = struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return bool(user == os.geteuid())
 
 
 def _address(port: int) -> str:

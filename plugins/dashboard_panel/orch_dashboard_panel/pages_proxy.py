@@ -15,7 +15,6 @@ from urllib.parse import quote
 from fastapi import FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import HTMLResponse
 from starlette.requests import HTTPConnection
-from starlette.staticfiles import StaticFiles
 from websockets.asyncio.client import ClientConnection, unix_connect
 from websockets.exceptions import WebSocketException
 from websockets.typing import Subprotocol
@@ -24,6 +23,8 @@ from orch_dashboard_panel import freed_memory, page_data
 from orch_dashboard_panel.access_control import IS_OWNER
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PagesProcess
+from orch_dashboard_panel.static_files import CompressedFiles
+from orch_dashboard_panel.tasks import wait_for_any
 
 RESPONSE_TIMEOUT_S = 120.0  # enough to import Panel and read all jobs on a busy machine
 HEADERS: Final = {
@@ -46,9 +47,9 @@ class PagesProxy:
         self.visitors = 0  # open tabs, and requests that wait for a page
 
     def add_to(self, app: FastAPI) -> None:
-        app.mount("/static/orch", StaticFiles(directory=Path(__file__).parent / "pages" / "static"))
-        app.mount("/static/extensions/panel", StaticFiles(directory=_folder("panel") / "dist"))
-        app.mount("/static", StaticFiles(directory=_folder("bokeh") / "server" / "static"))
+        app.mount("/static/orch", CompressedFiles(directory=Path(__file__).parent / "pages" / "static"))
+        app.mount("/static/extensions/panel", CompressedFiles(directory=_folder("panel") / "dist"))
+        app.mount("/static", CompressedFiles(directory=_folder("bokeh") / "server" / "static"))
         for path in ("", "/runs"):
             app.get(path or "/", include_in_schema=False)(self._page)
             app.websocket(f"{path}/ws")(self._relay)
@@ -104,17 +105,15 @@ class PagesProxy:
                 path, url, subprotocols=protocols, compression=None, max_size=None, ping_interval=None, close_timeout=0
             ) as server:
                 await viewer.accept(server.subprotocol)
-                async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(_to_server(viewer, server))
-                    tasks.create_task(_to_viewer(server, viewer))
-        except* (OSError, ValueError, RuntimeError, WebSocketException, WebSocketDisconnect):
+                await wait_for_any(_to_server(viewer, server), _to_viewer(server, viewer))
+        except (OSError, ValueError, RuntimeError, WebSocketException, WebSocketDisconnect):
             with contextlib.suppress(RuntimeError, WebSocketDisconnect):  # it is closed already
                 await viewer.close()
         finally:
             self.visitors -= 1
             if counted is not None:
                 self._board.feed.leave(counted)
-            freed_memory.release()  # a visit also loads several MiB of scripts, which threads compress
+            freed_memory.release()
 
 
 def _folder(package: str) -> Path:

@@ -13,7 +13,8 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import Awaitable, Collection, Iterator
+import time
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,7 @@ from orch_dashboard_panel.pages_proxy import PagesProxy
 from orch_dashboard_panel.process import PORT
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
 from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
+from orch_dashboard_panel.tasks import cancel_all, wait_for_any
 
 PORTS_TRIED = 100
 LOCK, ADDRESSES = "dashboard.lock", "dashboard.json"
@@ -50,6 +52,8 @@ NOT_ENCRYPTED = (
 MESSAGE_LIMIT = 64 * 1024  # bytes of a WebSocket message from a viewer
 END_S = 2
 RESULT_S = 2.5  # the longest that an open tab makes the job wait for its final status
+DELIVERY_S = 1.5  # for that status to reach the tab
+UNSURE_S = 30.0  # a job that has not ended this long after the dashboard's parent continues on other hosts
 PAGES_START_S = 4.0  # how long the addresses are held back for a Panel server that is still starting
 
 
@@ -111,7 +115,7 @@ async def serve(
     job = Job(settings.job_folder, settings.receive_at, stands_in=settings.stands_in)
     with _dashboard_lock(job.folder):
         if (job.folder / HISTORY).exists():  # loading history requires knowing whether, and when, the job ended
-            await _wait_for_either(job.fetch_status(), ended.wait(), orphaned.wait())
+            await wait_for_any(job.fetch_status(), ended.wait(), orphaned.wait())
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = DashboardState(job, settings.rules)
         await asyncio.to_thread(board.load)
@@ -158,7 +162,7 @@ async def serve_board(
         serving.callback(listening.close)
         serving.callback(pages.close)
         recording.push_async_callback(board.close)
-        recording.push_async_callback(_cancel, tasks)
+        recording.push_async_callback(cancel_all, tasks)
         recording.push_async_callback(otlp.close)
         allows_plaintext = settings.insecure or is_loopback(settings.host)
         await otlp.open(settings.host if allows_plaintext else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
@@ -169,48 +173,46 @@ async def serve_board(
         announce(addresses)
         priority_loop = priority.run(lambda: _waiting(board) + pages.visitors)
         tasks.append(asyncio.create_task(priority_loop, name="share"))  # training starts now
-        await _wait_for_either(asyncio.shield(running), ended.wait(), (orphaned or ended).wait())
+        await wait_for_any(asyncio.shield(running), ended.wait(), (orphaned or ended).wait())
         priority.boost()
-        if pages.visitors and not (ended.is_set() or running.done()):
-            await recording.aclose()
-            await _wait_for_either(_show_result(board, pages, addresses), ended.wait())
+        is_old = board.job.is_over and not board.job.has_ended_since_start
+        if pages.visitors and not (ended.is_set() or running.done() or is_old):
+            await wait_for_any(_show_result(board, pages, addresses, recording), ended.wait())
         ended.set()
         await running
 
 
-async def _show_result(board: DashboardState, pages: PagesProxy, addresses: Addresses) -> None:
-    """Keep serving the closed `board` to the open tabs, if the job has just ended."""
-    job = board.job
-    board.reopen_read_only()
-    tasks = [asyncio.create_task(job.watch(), name="watch"), asyncio.create_task(board.run(), name="board")]
+async def _show_result(
+    board: DashboardState, pages: PagesProxy, addresses: Addresses, recording: contextlib.AsyncExitStack
+) -> None:
+    """End the `recording` of telemetry, and keep serving the job's final state to the open tabs."""
+    job, tasks, unsure_until = board.job, list[asyncio.Task[None]](), time.monotonic() + UNSURE_S
+
+    def is_current() -> bool:
+        return _addresses_in(job.folder) == addresses and (job.is_over or time.monotonic() < unsure_until)
+
+    async def follow(watching: asyncio.Task[None]) -> None:
+        await watching
+        await asyncio.gather(board.run(), backfill.run(board))
+
+    async def finish() -> None:
+        await recording.aclose()
+        if is_current():
+            board.reopen_read_only()
+            watching = asyncio.create_task(job.watch(), name="watch")
+            tasks.extend((watching, asyncio.create_task(follow(watching), name="board")))
+            await asyncio.wait([watching], timeout=RESULT_S)
+            await asyncio.sleep(DELIVERY_S)
+
     try:
-        await asyncio.wait(tasks[:1], timeout=RESULT_S)
-        if job.is_over and job.has_ended_since_start:
-            tasks.append(asyncio.create_task(backfill.run(board), name="backfill"))
-            await lingering.linger(
-                addresses.port, lambda: pages.visitors, lambda: _addresses_in(job.folder) == addresses
-            )
+        await lingering.linger(addresses.port, finish, lambda: pages.visitors, is_current)
     finally:
-        await _cancel(tasks)
-        board.history.close()
+        await cancel_all(tasks)
 
 
 def _waiting(board: DashboardState) -> int:
-    """Return how many wait for the dashboard: viewers, receivers of alerts, and the user of a job that has ended."""
+    """Count the reasons for a higher CPU priority: viewers, receivers of alerts, and a job that is about to exit."""
     return len(board.feed) + len(board.alerts.rules.receivers) + board.job.is_over
-
-
-async def _wait_for_either(*awaitables: Awaitable[object]) -> None:
-    """Wait until one of `awaitables` is done, and cancel the others."""
-    done, pending = await asyncio.wait(map(asyncio.ensure_future, awaitables), return_when=asyncio.FIRST_COMPLETED)
-    await _cancel(pending)
-    done.pop().result()
-
-
-async def _cancel(tasks: Collection[asyncio.Future[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class _Web(uvicorn.Server):

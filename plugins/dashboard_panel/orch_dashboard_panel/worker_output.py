@@ -1,7 +1,6 @@
 """Bounded excerpts of the workers' log files, for the Logs page."""
 
 import contextlib
-import glob
 import os
 import re
 from collections.abc import Sequence
@@ -13,7 +12,7 @@ LOGS_LIMIT = 16  # that are shown together
 LINES_LIMIT, LINE_LIMIT = 500, 1000  # the lines of all excerpts together, and the characters of one line
 TAIL_BYTES, SEARCHED_BYTES = 256 * 1024, 16 * 1024 * 1024  # of all excerpts together
 _NAME: Final = re.compile(r"[ws]\d+\.\d+(:\d+)?")
-_TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f]")
+_TERMINAL_CODES: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,9 +25,8 @@ class Excerpt:
 
 
 def find_logs(run_folder: Path) -> dict[str, Path]:
-    """Return the log files of one run by worker, including those of other hosts that share the file system."""
-    folders = [*run_folder.parent.glob(f"{glob.escape(run_folder.name.partition('@')[0])}@*"), run_folder]
-    return {file.stem: file for one in folders for file in one.glob("logs/*.out") if _NAME.fullmatch(file.stem)}
+    """Return the log files of one run by worker. With `--on`, they include the output of the other hosts."""
+    return {file.stem: file for file in run_folder.glob("logs/*.out") if _NAME.fullmatch(file.stem)}
 
 
 def read_excerpts(run_folder: Path, worker: str, search: str) -> list[Excerpt]:
@@ -54,13 +52,13 @@ def _last_output(file: Path) -> float:
 def _read_excerpt(file: Path, search: str, size: int, count: int) -> Excerpt:
     with file.open("rb") as log:
         start = log.seek(max(0, log.seek(0, os.SEEK_END) - size))
-        text = log.read(size).decode(errors="replace")
+        text = _TERMINAL_CODES.sub("", log.read(size).decode(errors="replace"))
     lines = text.removesuffix("\n").split("\n") if text else []
     if start and len(lines) > 1:
         del lines[0]  # its beginning was not read
     final = (line.rstrip("\r").rpartition("\r")[2] for line in lines)  # the last state of a progress bar
     found = [line for line in final if search in line.lower()]
-    shown = [_shortened(_TERMINAL_CODES.sub("", line), search) for line in found[-count:]]
+    shown = [_shortened(line, search) for line in found[-count:]]
     return Excerpt(file.stem, shown, is_complete=not start and len(found) <= count)
 
 

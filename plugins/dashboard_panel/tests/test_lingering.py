@@ -1,6 +1,5 @@
 """Tests of the conditions on which a dashboard that has outlived its job exits."""
 
-import asyncio
 import socket
 import subprocess
 import sys
@@ -11,30 +10,35 @@ from orch_dashboard_panel import lingering, server
 from orch_dashboard_panel.process import LINGERS
 from orch_testing.polling import hang_limit
 
-WITH_A_TAB = """
-import asyncio, socket
+DASHBOARD = """
+import asyncio, socket, sys
 from orch_dashboard_panel import lingering
-lingering.DELIVERY_S = 0
+reason = sys.argv[1]
+lingering.POLL_S, lingering.RELOAD_S, lingering.LIMIT_S = 0.01, 0.5, 0.1 if reason == "time limit" else 3600
 page = socket.create_server(("127.0.0.1", 0))
 print(page.getsockname()[1], flush=True)
-asyncio.run(lingering.linger(page.getsockname()[1], lambda: 1, lambda: True))
+has_tabs, is_current = lambda: reason != "no tab", lambda: reason != "resumed"
+asyncio.run(lingering.linger(page.getsockname()[1], asyncio.Queue().join, has_tabs, is_current))
 """
 
 
 @pytest.mark.parametrize("reason", ["no tab", "resumed", "time limit"])
-def test_a_dashboard_stops_lingering(run, monkeypatch, reason):
-    released = []
-    changes = {"DELIVERY_S": 0, "POLL_S": 0.001, "RELOAD_S": 0.01, "_release_parent": lambda: released.append(True)}
-    for name, value in (changes | ({"LIMIT_S": 0.05} if reason == "time limit" else {})).items():
-        monkeypatch.setattr(lingering, name, value)
-    with socket.create_server(("127.0.0.1", 0)) as page:
-        waiting = lingering.linger(page.getsockname()[1], lambda: reason != "no tab", lambda: reason != "resumed")
-        run(asyncio.wait_for(waiting, hang_limit(10)))
-    assert released
+def test_a_dashboard_stops_lingering(reason):
+    done = subprocess.run([sys.executable, "-c", DASHBOARD, reason], capture_output=True, timeout=hang_limit(30))
+    assert (done.returncode, done.stdout.endswith(LINGERS)) == (0, True), done.stderr
+
+
+def test_another_user_cannot_take_the_port(monkeypatch):
+    with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as stranger:
+        listener.bind("")
+        listener.listen()
+        stranger.connect(listener.getsockname())
+        monkeypatch.setattr(lingering.os, "geteuid", lambda: 54321)
+        assert not lingering._is_evicted(listener)
 
 
 def test_a_lingering_dashboard_closes_its_output_and_gives_its_port_to_the_next_one():
-    words = [sys.executable, "-c", WITH_A_TAB]
+    words = [sys.executable, "-c", DASHBOARD, ""]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as child:
         try:
             port = int(child.stdout.readline())

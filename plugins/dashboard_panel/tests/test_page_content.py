@@ -88,7 +88,15 @@ def shown(viewer, job):
 
 
 def all_pages():
-    return [app.Overview(), app.Cluster(), app.Incidents(), app.Resources(), app.Alerts(), app.Explore(None)]
+    return [
+        app.Overview(),
+        app.OverviewDetails(),
+        app.Cluster(),
+        app.Incidents(),
+        app.Resources(),
+        app.Alerts(),
+        app.Explore(None),
+    ]
 
 
 def test_an_accuracy_that_levels_off_keeps_its_line(view):

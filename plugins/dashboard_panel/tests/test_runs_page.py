@@ -272,10 +272,10 @@ def test_viewers_share_readings_and_their_cpu_time_is_limited(monkeypatch: pytes
 
 def test_the_outline_of_a_long_curve_keeps_spikes_and_gaps() -> None:
     values = np.ones(100_003)
-    values[[17, 50_001, 99_000]] = 9.0, np.nan, -9.0
+    values[[17, 50_001, 50_002, 99_000]] = 9.0, np.nan, 5.0, -9.0
     rows = series.outline(values, np.arange(len(values)), 1000)
     assert len(rows) <= 1002
-    assert {0, 17, 50_001, 99_000, 100_002} <= set(rows.tolist())
+    assert {0, 17, 50_001, 50_002, 99_000, 100_002} <= set(rows.tolist())
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 20, 21, 22, 500])
@@ -290,7 +290,11 @@ def test_smoothing_is_a_centered_mean_that_recovers_after_a_gap_and_a_huge_spike
     smooth = series.smoothed(values, 9)
     assert np.flatnonzero(np.isnan(smooth)).tolist() == [20]
     np.testing.assert_allclose(smooth[45:196], [values[at - 4 : at + 5].mean() for at in range(45, 196)])
-    assert [series.window(5000, amount) for amount in (0, 0.5, 1)] == [1, 31, 1001]
+    assert [series.Trace("", np.zeros(5000), np.zeros(5000), "").window(amount) for amount in (0, 0.5, 1)] == [
+        1,
+        31,
+        1001,
+    ]
 
 
 def test_a_small_constant_gets_an_axis_of_its_own_size() -> None:

@@ -41,7 +41,7 @@ def router(board: DashboardState) -> APIRouter:
     api = APIRouter()
 
     @api.post("/workers/{worker}/drain", summary="Remove a worker (orch drain)", responses={409: {"model": Refusal}})
-    async def drain(worker: Annotated[str, Path(pattern=r"^w\d{1,6}(\.\d{1,9})?$")], how: Drain) -> Json:
+    async def drain(worker: Annotated[str, Path(pattern=r"^[ws]\d{1,6}(\.\d{1,9})?$")], how: Drain) -> Json:
         return await _run_command(board, "drain", worker, *(["--replace"] if how.replace else []))
 
     @api.post("/scale", summary="Change the number of workers (orch scale)", responses={409: {"model": Refusal}})

@@ -10,6 +10,7 @@ from starlette.websockets import WebSocketDisconnect
 
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.dashboard_state import DashboardState
+from orch_dashboard_panel.job_client import name_digest
 from orch_dashboard_panel.live_feed import StreamError, Viewer, encode
 
 API = "/api/v1"
@@ -21,7 +22,7 @@ def router(board: DashboardState) -> APIRouter:
 
     @api.get("/healthz", response_class=PlainTextResponse, summary="Health check")
     async def healthz() -> PlainTextResponse:
-        return PlainTextResponse("ok\n")
+        return PlainTextResponse("ok\n", headers={"Orch-Job": name_digest(board.job.name)})
 
     @api.get("/metrics", response_class=PlainTextResponse, summary="The newest values, for Prometheus")
     async def exposition() -> PlainTextResponse:

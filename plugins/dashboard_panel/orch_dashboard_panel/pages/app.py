@@ -1,5 +1,6 @@
 """One viewer's session: the header, and the pages, which are built when first opened and updated while visible."""
 
+import contextlib
 import logging
 import math
 import shlex
@@ -10,6 +11,7 @@ from urllib.parse import unquote
 
 import panel as pn
 
+from orch_dashboard_panel.job_client import name_digest
 from orch_dashboard_panel.pages import plugin_panels
 from orch_dashboard_panel.pages.alerts import Alerts
 from orch_dashboard_panel.pages.browser_tab import BrowserTab
@@ -20,7 +22,7 @@ from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missin
 from orch_dashboard_panel.pages.explore import Explore
 from orch_dashboard_panel.pages.incidents import Incidents
 from orch_dashboard_panel.pages.logs import Logs
-from orch_dashboard_panel.pages.overview import Overview
+from orch_dashboard_panel.pages.overview import Overview, OverviewDetails
 from orch_dashboard_panel.pages.reader import Reader
 from orch_dashboard_panel.pages.resources import Resources
 from orch_dashboard_panel.runs import style
@@ -29,7 +31,9 @@ from orch_dashboard_panel.runs.shared_job_cache import Snapshot
 
 TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
 PERIODS_S: Final = {"1 min": 60, "5 min": 300, "15 min": 900, "1 h": 3600, "1 day": 86_400, "Whole job": math.inf}
+DETAILS: Final = "details"  # the lower part of the Overview, which has no entry in the navigation
 LOAD_TIMEOUT_TICKS = 3  # for the data of a new page, which costs much less if it is sent in one piece
+PREPARE_TICKS = 10
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +47,8 @@ class App:
         self._tab = tab = BrowserTab()  # type: ignore[no-untyped-call]
         cards, pages = plugin_panels.create()
         self._menu: dict[str, tuple[str, Callable[[], Page | RunsPage]]] = {
-            "overview": ("Overview", lambda: Overview(*cards)),
+            "overview": ("Overview", Overview),
+            DETAILS: ("Overview", lambda: OverviewDetails(*cards)),
             "cluster": ("Cluster", Cluster),
             "incidents": ("Incidents", Incidents),
             "logs": ("Logs", lambda: Logs(is_owner=is_owner)),
@@ -59,13 +64,14 @@ class App:
         self._facts, self._clock, self._problems = pane(), pane(), pane()
         self._period = pn.widgets.Select(options=[*PERIODS_S], value="5 min", **style.widget(width=104))
         self._pause = pn.widgets.Toggle(label="Pause", **style.widget())
-        self._name, self._changed_tick = "", 0  # the visible page, and when the viewer last changed something
+        self._name, self._changed_tick = "", reader.tick  # the visible page, and when the viewer last acted
         self._unfinished = [*self._menu]  # the pages that this tab has not received since the job's end
         self._has_status = self._is_scheduled = self._needs_update = False
         tab.param.watch(self._on_change, ["route", "colors"])
         self._period.param.watch(self._on_change, "value")
         self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
-        pn.state.on_session_destroyed(lambda _: reader.listeners.discard(self._schedule))
+        reader.listeners.add(self._prepare)
+        pn.state.on_session_destroyed(lambda _: reader.listeners.difference_update({self._prepare, self._schedule}))
 
     def template(self, scope: str) -> pn.Template:
         """Return the frame of all pages. `scope` says which jobs the Runs page shows."""
@@ -74,11 +80,12 @@ class App:
         roots: dict[str, Any] = {name: pn.Row(one, **STYLE) for name, one in panes.items()} | {"tab": self._tab}
         roots |= {"period": self._period, "pause": self._pause} | {f"page_{k}": v for k, v in self._slots.items()}
         template = pn.Template(TEMPLATE, items=roots, location=True)
-        titles = {name: title for name, (title, _) in self._menu.items()}
+        titles = {name: title for name, (title, _) in self._menu.items() if name != DETAILS}
         for name, value in {
             "app_favicon": "",
             "scope": scope,
             "quoted_job": shlex.quote(self._job),
+            "job_digest": name_digest(self._job),
             "titles": titles,
         }.items():
             template.add_variable(name, value)
@@ -92,6 +99,18 @@ class App:
             logger.error("event=page-failed page=%s", self._name, exc_info=error)
             self._tab.notify(f"{type(error).__name__}: {error}")
 
+    def _prepare(self) -> None:
+        """Load the Overview's data and build its cards while the browser is still loading its scripts."""
+        if not self._name and self._reader.tick < self._changed_tick + PREPARE_TICKS:
+            self._invalidate("overview")
+            overview, job = self._pages["overview"], self._view("overview")
+            for kind in ("alerts", "spec"):  # for the header
+                with contextlib.suppress(Loading, Missing):
+                    job.fetch(kind)
+            if isinstance(overview, Page) and not overview.refresh(job, self._reader.tick, {}):
+                return
+        self._reader.listeners.discard(self._prepare)
+
     def _on_change(self, *_: object) -> None:
         name, _slash, choice = self._tab.route.partition("/")
         if name not in self._menu:
@@ -100,6 +119,8 @@ class App:
         self._reader.listeners.add(self._schedule)
         self._document.theme = style.THEME  # only now, because Panel sets its own when it renders the template
         self._invalidate(name)
+        if name == "overview" and DETAILS in self._pages:
+            self._invalidate(DETAILS)
         self._needs_update, self._changed_tick = True, self._reader.tick
         self._schedule()
 
@@ -117,9 +138,7 @@ class App:
         return self._has_status and bool(self._unfinished) and self._reader.has_result()
 
     def _schedule(self) -> None:
-        if (
-            self._lacks_result() or self._needs_update or self._tab.painted == self._tab.sent
-        ) and not self._is_scheduled:
+        if (self._lacks_result() or self._needs_update or self._tab.is_painted) and not self._is_scheduled:
             self._is_scheduled = True
             self._document.add_next_tick_callback(self._update)
 
@@ -131,13 +150,23 @@ class App:
                     self._show_result()
                 if self._needs_update or not self._pause.value or self._name == "runs":
                     self._show_header(self._view(self._name))
-                    self._needs_update = not self._show_page(self._name)
+                    self._needs_update = not self._show_visible_page()
             except Loading:
                 self._needs_update = True
                 return
             except Missing:  # without updates, the tab marks what it shows as outdated
                 return
             self._tab.sent += 1
+
+    def _show_visible_page(self) -> bool:
+        """Update the page that the viewer has opened, and return whether all of its data has been loaded."""
+        is_overview = self._name == "overview"
+        if is_overview and DETAILS not in self._pages and self._slots["overview"].objects and self._tab.is_painted:
+            self._invalidate(DETAILS)
+            self._changed_tick = self._reader.tick
+        is_overdue = self._reader.tick >= self._changed_tick + LOAD_TIMEOUT_TICKS
+        names = [self._name, DETAILS] if is_overview and DETAILS in self._pages else [self._name]
+        return False not in [self._show_page(name, is_overdue=is_overdue) for name in names]
 
     def _show_result(self) -> None:
         """Send the final state of one more page, even to a hidden or paused tab, which may outlive the server."""
@@ -160,14 +189,13 @@ class App:
         set_markup(self._problems, header.problems(job))
         self._tab.param.update(title=f"{header.verdict(job)[0]} · {self._job}", is_over=job.is_over)
 
-    def _show_page(self, name: str) -> bool:
+    def _show_page(self, name: str, *, is_overdue: bool = False) -> bool:
         """Update the page `name`, and return whether all of its data has been loaded."""
         page, slot, is_loaded = self._pages[name], self._slots[name], True
         if isinstance(page, Page):
             is_loaded = page.refresh(self._view(name), self._reader.tick, self._tab.colors)
         else:
             page.follow()
-        is_overdue = name == self._name and self._reader.tick >= self._changed_tick + LOAD_TIMEOUT_TICKS
         if not len(slot) and (is_loaded or is_overdue):
             slot.param.update(objects=[page.__panel__()], css_classes=[])
             self._tab.is_ready = True

@@ -83,8 +83,9 @@ function watchConnection(model) {
   })
   globalThis.Bokeh.documents[0].on_event("connection_lost", async () => {
     markOutdated()
+    const isSameJob = response => response.headers.get("orch-job") === document.querySelector("header").dataset.job
     do await new Promise(done => setTimeout(done, RETRY_MS))
-    while (!await fetch("healthz").then(response => response.ok, () => false))
+    while (!await fetch("healthz").then(isSameJob, () => false))
     location.reload()
   })
 }

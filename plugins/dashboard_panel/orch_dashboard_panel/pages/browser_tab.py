@@ -28,6 +28,11 @@ class BrowserTab(JSComponent):
 
     _esm = Path(__file__).with_suffix(".js").read_text()
 
+    @property
+    def is_painted(self) -> bool:
+        """Whether the tab has painted every update that it was sent."""
+        return bool(self.painted == self.sent)
+
     def time_zone(self) -> tzinfo:
         """Return the browser's time zone, or only its present offset if this host does not know the zone."""
         try:

@@ -125,7 +125,7 @@ class Card(pn.viewable.Viewer):
         elif type(self._body) is pn.pane.PaneBase.get_pane_type(body):
             self._body.param.update(object=body, visible=True)
         else:
-            self._set_body(style.themed(pn.panel(body, margin=0, sizing_mode="stretch_width")))
+            self._set_body(style.themed(pn.panel(body, **STYLE | {"stylesheets": [style.WIDGETS, style.PAGE]})))
 
     def _set_body(self, body: Any) -> None:
         if body is not self._body:

@@ -77,6 +77,7 @@ class Workers(Card):
             set_questions(button, questions(job))
         for control in self._drains:
             control.disabled = not members or bool(job.status.get("mode"))  # under orch torchrun no worker leaves alone
+        self._wanted.param.update(start=job.status.get("min_workers") or 1, end=job.status.get("max_workers") or 10_000)
         self._wanted.value = self._wanted.value or job.status.get("wanted") or None
         return processes.workers(job)
 

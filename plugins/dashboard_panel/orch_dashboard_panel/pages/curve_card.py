@@ -45,7 +45,8 @@ class CurveCard(Card):
             self._chart.show(lines, smoothing or 0.0)
             self._drawn = drawn
         self._set_body(self._chart.pane)
-        mean = f", mean of {count(self._chart.window)} values" * (self._chart.window > 1)
+        size = lines[0].window(smoothing or 0.0)
+        mean = f", mean of {count(size)} values" * (size > 1)
         legend = [(one.label + (f" {short(one.y[-1], 4)}" if one.is_evaluation else mean), one.color) for one in lines]
         legend += {mark.kind: mark.color for one in lines for mark in one.marks}.items()
         notes = "by step" if axis == STEP else "by time", self._hint

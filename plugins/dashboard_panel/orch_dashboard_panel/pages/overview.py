@@ -21,9 +21,9 @@ from orch_dashboard_panel.runs.style import widget
 
 
 class Overview(Page):
-    """The first page, which ends with the cards that plugins have `added`."""
+    """The top of the first page, which fills about one screen."""
 
-    def __init__(self, *added: Card) -> None:
+    def __init__(self) -> None:
         super().__init__(
             "Overview",
             Card("", job_summary.ending, width=12),
@@ -33,6 +33,18 @@ class Overview(Page):
             LineCard("Throughput", training.throughput, "samples/s", width=4, height=300),
             Card("Where the time went", job_summary.time_spent, width=8),
             Card("Inside a step", steps.shares, "newest steps", width=4),
+        )
+
+
+class OverviewDetails(Page):
+    """The rest of the first page, which ends with the cards that plugins have `added`.
+
+    A tab receives this part after it has painted the top, because a browser shows nothing until all charts are built.
+    """
+
+    def __init__(self, *added: Card) -> None:
+        super().__init__(
+            "Overview",
             BarCard("Step timeline", timelines.gantt, width=7),
             BarCard("Stragglers", timelines.heatmap, "computing time of a step, relative to the median", width=5),
             Card("Alerts", lists.active_alerts, width=3),

@@ -23,7 +23,7 @@ TICK_S = 0.5
 KEPT_TICKS = 20  # after a request's last use
 URGENT: Final = frozenset({"status", "events", "has_result"})  # fetched in every tick; others in every second one
 COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details", "logs"})  # each has its own task
-HAS_RESULT: Final = ("has_result",)
+HAS_RESULT, CURVES = ("has_result",), ("curves",)
 COSTLY_SHARE = 0.02  # of the time
 COSTLY_REST_S = (2.0, 30.0)  # at least, at most
 
@@ -60,7 +60,7 @@ class Reader:
                 due = self._used.keys() - self._results.keys()
                 if time.monotonic() >= due_at:
                     due_at, self.tick = time.monotonic() + TICK_S, self.tick + 1
-                    self._forget(before_tick=self.tick - KEPT_TICKS)
+                    self._forget_unused()
                     due |= {request for request in self._used if request[0] in URGENT or self.tick % 2 == 0}
                 for request in self._used.keys() - self._followers.keys():
                     if request[0] in COSTLY:
@@ -68,8 +68,7 @@ class Reader:
                 if cheap := [*due & (self._used.keys() - self._followers.keys())]:
                     await self._update(cheap)
                 if not self._has_result and self._results.get(HAS_RESULT) is True:
-                    self._has_result = True
-                    self._forget(before_tick=self.tick + 1)  # the curves may be half a minute old
+                    await self._read_final_data()
                 self._views.clear()
                 for listener in [*self.listeners]:
                     listener()
@@ -84,17 +83,24 @@ class Reader:
             raise Loading
         return self._results[request]
 
-    def _forget(self, before_tick: int) -> None:
-        """Drop the requests that were last used before `before_tick`, and their results."""
-        for request in [request for request, tick in self._used.items() if tick < before_tick]:
+    def _forget_unused(self) -> None:
+        for request in [request for request, tick in self._used.items() if tick < self.tick - KEPT_TICKS]:
             del self._used[request]
             self._results.pop(request, None)
             if follower := self._followers.pop(request, None):
                 follower.cancel()
 
+    async def _read_final_data(self) -> None:
+        """Replace all results after the job's end. Those of costly requests may be half a minute old."""
+        for follower in self._followers.values():
+            follower.cancel()
+        self._followers.clear()
+        await asyncio.gather(*(self._update([request]) for request in self._used))
+        self._has_result = True
+
     async def _follow(self, request: Request) -> None:
         min_s, max_s = COSTLY_REST_S
-        while True:
+        while not (self._has_result and request == CURVES and request in self._results):
             began, is_first = time.monotonic(), request not in self._results
             await self._update([request])
             if is_first:  # its duration says little, because the page was being built meanwhile
@@ -110,7 +116,7 @@ class Reader:
         self._results.update(zip(requests, results, strict=True))
 
     async def _fetch(self, requests: Sequence[Request]) -> Any:
-        if requests == [("curves",)]:
+        if requests == [CURVES]:
             return [await asyncio.to_thread(self._curves)]
         reader, writer = await asyncio.open_unix_connection(self._socket)
         with contextlib.closing(writer):

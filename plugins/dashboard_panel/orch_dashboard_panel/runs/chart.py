@@ -13,7 +13,7 @@ from bokeh.core.property.validation import validate
 from bokeh.events import DoubleTap, RangesUpdate, Reset
 
 from orch_dashboard_panel.runs import style
-from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Trace, drawable, outline, smoothed, window
+from orch_dashboard_panel.runs.series import CLOCK, ELAPSED, STEP, Floats, Trace, drawable, outline, smoothed
 
 POINTS_PER_LINE, POINTS_PER_CHART = 2000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots
@@ -45,7 +45,6 @@ class Chart:
 
     def __init__(self, name: str, axis: str, *, is_log: bool, height: int = 270) -> None:
         self.axis, self.is_log = axis, is_log
-        self.window = 1  # the number of values that each point of a smoothed line averages
         self._lines: list[tuple[Trace, Floats]] = []  # each with its smoothed values
         self._zoom: tuple[float, float] | None = None
         self._sources = {
@@ -58,11 +57,7 @@ class Chart:
 
     def show(self, traces: Sequence[Trace], smoothing: float) -> None:
         """Draw `traces`, and keep the viewer's zoom. Evaluations are never smoothed."""
-        self.window = window(max((len(one.y) for one in traces if not one.is_evaluation), default=0), smoothing)
-        self._lines = [
-            (one, drawable(smoothed(one.y, 1 if one.is_evaluation else self.window), is_log=self.is_log))
-            for one in traces
-        ]
+        self._lines = [(one, drawable(smoothed(one.y, one.window(smoothing)), is_log=self.is_log)) for one in traces]
         if not self.is_log:  # otherwise a constant of 0.0003 would get an axis from -1 to 1
             sizes = (float(np.nanmax(abs(y[:1]), initial=0)) for _, y in self._lines)
             self._plot.y_range.default_span = max(sizes, default=0) or 2

@@ -38,6 +38,10 @@ class Trace:
     is_evaluation: bool = False
     marks: Sequence[TraceMark] = ()
 
+    def window(self, smoothing: float) -> int:
+        """Return the odd number of values to average: from 1 if `smoothing` is 0, to a fifth of all if it is 1."""
+        return 1 if self.is_evaluation else int(max(1, len(self.y) / 5) ** smoothing) // 2 * 2 + 1
+
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Selected:
@@ -86,11 +90,6 @@ def drawable(values: Floats, *, is_log: bool) -> Floats:
     return np.where(np.isfinite(values) & ((values > 0) | (not is_log)), values, np.nan)
 
 
-def window(count: int, smoothing: float) -> int:
-    """Return the odd number of values to average in a curve of `count`: from 1 at `smoothing` 0 to a fifth at 1."""
-    return int(max(1, count / 5) ** smoothing) // 2 * 2 + 1
-
-
 def smoothed(values: Floats, size: int) -> Floats:
     """Return the moving average over an odd number `size` of values. Values that are not finite stay gaps.
 
@@ -102,8 +101,9 @@ def smoothed(values: Floats, size: int) -> Floats:
     if (half := min(size, len(known) - 1) // 2) > 0 and np.ptp(known):  # rounding would make a constant vary
         size = 2 * half + 1
         first = known[: size - 1].cumsum()[::2] / np.arange(1, size, 2)
-        last, offsets = known[-size:], np.arange(-half, half + 1.0)
-        fitted = last.mean() + offsets[-half:] * (offsets @ last) / (offsets @ offsets)
+        last = known[-size:]
+        slope = (np.median(last[-half:]) - np.median(last[:half])) / (half + 1)  # a single spike does not tilt it
+        fitted = last.mean() + slope * np.arange(1, half + 1)
         result[np.isfinite(values)] = np.r_[
             first, _window_sums(known, size) / size, fitted.clip(last.min(), last.max())
         ]
@@ -129,5 +129,7 @@ def outline(values: Floats, rows: NDArray[np.intp], limit: int) -> NDArray[np.in
     size = -(-2 * len(rows) // limit)
     stretches = np.pad(rows, (0, -len(rows) % size), mode="edge").reshape(-1, size)
     found, each = values[stretches], np.arange(len(stretches))
-    extremes = stretches[each, found.argmin(1)], stretches[each, found.argmax(1)]  # or a NaN, which keeps the gap
+    is_gap = np.isnan(found)
+    columns = np.where(is_gap, np.inf, found).argmin(1), np.where(is_gap, -np.inf, found).argmax(1)
+    extremes = *(stretches[each, one] for one in columns), stretches[each, is_gap.argmax(1)][is_gap.any(1)]
     return np.unique(np.concatenate([rows[:1], *extremes, rows[-1:]]))

@@ -4,6 +4,7 @@ from orch_dashboard_panel.pages.content.job_view import JobView
 from orch_dashboard_panel.pages.content.units import plural, slot
 
 MAIN = "w0"
+ONLY_WORKER = "orch will refuse, because no other worker has the training state."
 MAY_PAUSE = "If the script saves or logs only on the main worker, training pauses until the new one has started."
 
 
@@ -17,6 +18,8 @@ def for_removal(job: JobView) -> dict[str, str]:
     servers = {one: f"{question} The job continues with one server less." for one in _ids(job) if one.startswith("s")}
     if left < (least or 1):
         return {"": f"{question} orch will refuse, because the job needs {plural(least or 1, 'worker')}.", **servers}
+    if len(_ids(job)) < 2:
+        return {"": f"{question} {ONLY_WORKER}"}
     rest = f"The job continues with {plural(left, 'worker')}, and no step is lost."
     instead = "A job always needs its main worker, w0. So orch replaces {} with a new process, and removes the worker"
     of_main = f"{question} {instead} with the highest number instead. {rest} {MAY_PAUSE}"
@@ -27,13 +30,13 @@ def for_replacement(job: JobView) -> dict[str, str]:
     """Return the questions of the button Replace, by worker. The key "" stands for all other workers."""
     question = "Replace {} by a new worker?"
     if len(_ids(job)) < 2:
-        return {"": f"{question} orch will refuse, because no other worker has the training state."}
+        return {"": f"{question} {ONLY_WORKER}"}
     question += " The other workers compute its samples meanwhile, and no step is lost."
     return {"": question, **dict.fromkeys(_main_ids(job), f"{question} {MAY_PAUSE}")}
 
 
 def for_scaling(job: JobView) -> dict[str, str]:
-    """Return the question of the button Scale, under the key ""."""
+    """Return the questions of the button Scale, by number of workers. The key "" stands for all other numbers."""
     if job.status.get("mode"):
         effect = "All workers restart, and the script continues from its last checkpoint."
     elif job.spec.get("fixed_shards", True):
@@ -43,7 +46,10 @@ def for_scaling(job: JobView) -> dict[str, str]:
             "Training continues meanwhile. Each batch is then split into {} shards, so the final weights will not be "
             "bit-identical to those of a job that was not scaled."
         )
-    return {"": f"Change the number of workers to {{}}? {effect}"}
+    return {
+        "": f"Change the number of workers to {{}}? {effect}",
+        str(job.status.get("wanted")): "The job is already set to {} workers. Send that number again?",
+    }
 
 
 def _ids(job: JobView) -> list[str]:

@@ -6,7 +6,9 @@ They come from the job's recorded curves. A job of a release that recorded none 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from typing import Final
+from typing import Any, Final
+
+from numpy.typing import NDArray
 
 from orch_dashboard_panel.pages.content import training
 from orch_dashboard_panel.pages.content.colors import BLUE, EVALUATIONS, LIME, RED, VIOLET
@@ -15,6 +17,7 @@ from orch_dashboard_panel.pages.content.units import count
 from orch_dashboard_panel.runs.series import CLOCK, STEP, Floats, Trace, TraceMark
 from orch_jobs.curve_table import EVALUATED
 
+Points = tuple[NDArray[Any], Floats]  # x and y
 MARK_COLORS: Final = {"incident": RED, "resume": VIOLET, "checkpoint": LIME}
 
 
@@ -30,7 +33,7 @@ class Traces:
 def loss(job: JobView) -> Traces:
     """Return the training loss with marks for incidents, resumes and checkpoints, and the losses of evaluations."""
     axis, points = _points(job)
-    shown = [Trace(name, *points[name], BLUE, marks=[*_marks(job, axis)]) for name in _loss_names(job)[:1]]
+    shown = [Trace(name, *_as_floats(points[name]), BLUE, marks=[*_marks(job, axis)]) for name in _loss_names(job)[:1]]
     if not (shown := shown + _evaluations(job, of_losses=True)):
         raise Missing(
             no_script_data_reason(job, "loss", "No loss has been logged. A script logs it with run.log(loss=loss).")
@@ -51,10 +54,10 @@ def training_losses(job: JobView) -> Floats | None:
 
 
 @shared
-def _points(job: JobView) -> tuple[str, Mapping[str, tuple[Floats, Floats]]]:
+def _points(job: JobView) -> tuple[str, Mapping[str, Points]]:
     """Return the kind of the x axis, and the x and y of each logged name."""
     if job.curves:
-        return STEP, {name: (curve.step.astype(float), curve.value) for name, curve in job.curves.items()}
+        return STEP, {name: (curve.step, curve.value) for name, curve in job.curves.items()}
     return CLOCK, {name: (1000 * line.x, line.y) for name, line in training.reported(job).items()}
 
 
@@ -66,7 +69,10 @@ def _loss_names(job: JobView) -> list[str]:
 def _evaluations(job: JobView, *, of_losses: bool) -> list[Trace]:
     points = _points(job)[1]
     names = [name for name in points if name.startswith(EVALUATED) and _is_loss(name) == of_losses]
-    return [Trace(name, *points[name], color, is_evaluation=True) for name, color in zip(names, cycle(EVALUATIONS))]
+    return [
+        Trace(name, *_as_floats(points[name]), color, is_evaluation=True)
+        for name, color in zip(names, cycle(EVALUATIONS))
+    ]
 
 
 def _marks(job: JobView, axis: str) -> Iterator[TraceMark]:
@@ -77,6 +83,10 @@ def _marks(job: JobView, axis: str) -> Iterator[TraceMark]:
     for kind, step, at_s, text in found:
         if step is not None and (axis == STEP or at_s >= job.start_s):
             yield TraceMark(step if axis == STEP else 1000 * at_s, kind, text, MARK_COLORS[kind])
+
+
+def _as_floats(points: Points) -> tuple[Floats, Floats]:
+    return points[0].astype(float), points[1]
 
 
 def _is_loss(name: str) -> bool:

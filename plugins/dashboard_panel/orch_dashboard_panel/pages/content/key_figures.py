@@ -7,7 +7,7 @@ import numpy as np
 from orch_dashboard_panel.pages.content import curves, history, steps, training
 from orch_dashboard_panel.pages.content.colors import GREEN, VIOLET
 from orch_dashboard_panel.pages.content.job_summary import running_s
-from orch_dashboard_panel.pages.content.job_view import JobView, current, shared
+from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing, current, shared
 from orch_dashboard_panel.pages.content.markup import Html, el, figure
 from orch_dashboard_panel.pages.content.units import DASH, count, format_duration, is_known, plural, short, size
 from orch_dashboard_panel.series_buffers import Floats
@@ -49,7 +49,11 @@ def _step(job: JobView) -> Html:
 
 
 def _loss(job: JobView) -> Html:
-    if (values := curves.training_losses(job)) is None:
+    try:
+        values = curves.training_losses(job)
+    except (Loading, Missing):  # the other figures do not wait for a long job's curves
+        return figure("loss", DASH, "not read yet")
+    if values is None:
         return figure("loss", DASH, "none recorded")
     recent = values[-min(LOSS_VALUES, 1 + len(values) // 20) :]
     if not np.isfinite(recent[-1]):
