@@ -32,7 +32,10 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace, pages: PagesProcess | None) -> int:
-    """Serve the dashboard and return the exit code. Its imports take seconds, during which `pages` does its own."""
+    """Serve the dashboard and return the exit code.
+
+    Importing the server takes seconds. The child process `pages` starts up during that time.
+    """
     ends_with = os.getppid() if args.until_stdin_closes else 0
     from orch_dashboard_panel.job_client import JobError
     from orch_dashboard_panel.server import (

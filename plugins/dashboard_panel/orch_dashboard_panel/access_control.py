@@ -128,9 +128,9 @@ class Guard:
         return _matches_any(bearer, tokens) or _matches_any(cookie, [self._cookie_values[token] for token in tokens])
 
     def _exchange_url_token(self, scope: Scope, headers: Headers) -> Response | None:
-        """Handle a valid `?token=...`: return a redirect to the URL without it that sets the cookie.
+        """Return a redirect that sets the login cookie and removes `?token=...` from the URL.
 
-        Else return None.
+        Return None if the URL has no valid token.
         """
         query = _query(scope)
         if not _has_url_token(scope) or not _matches_any(query["token"][0], self._cookie_values):

@@ -124,17 +124,20 @@ class DashboardState:
         self._grouping.resume(self.alerts, saved_s)
 
     def load_earlier_runs(self) -> None:
-        """Load the runs that the job has resumed, once. A job that starts has no status yet when `load` is called."""
+        """Load the telemetry of the job's earlier runs, unless it is already loaded.
+
+        `load` cannot always do this, because a job that is still starting has no status that lists its runs.
+        """
         if self.job.earlier_runs and not self._has_earlier_runs:
             self._has_earlier_runs = True
             EarlierRuns(self.job.earlier_runs).load(self.store, self.job.resumed_s, self.now_s)
 
     def logged_names(self) -> list[str]:
-        """Return the names of all values that the script has logged, as far as telemetry has brought them."""
+        """Return the names of the values that the training script has logged and that arrived as telemetry."""
         return list(dict.fromkeys([*EarlierRuns(self.job.earlier_runs).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
-        """Yield the values that telemetry has brought of each step between `start_s` and `end_s`, from all runs."""
+        """Yield the logged values received as telemetry for each step between `start_s` and `end_s`, in all runs."""
         yield from EarlierRuns(self.job.earlier_runs).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 
@@ -158,7 +161,10 @@ class DashboardState:
 
     @property
     def is_large(self) -> bool:
-        """Whether the pages summarize the job by host. Once true it stays so, because the earlier series remain."""
+        """Whether the job has so many workers that the pages summarize it by host.
+
+        The value stays true if the job shrinks, because the series of the earlier workers remain.
+        """
         status = self.job.status
         sizes = (len(status.get("workers") or ()), len((status.get("view") or {}).get("members") or ()))
         self._is_large = self._is_large or max(*sizes, status.get("wanted") or 0) > LARGE_JOB
@@ -166,7 +172,7 @@ class DashboardState:
 
     @property
     def telemetry(self) -> Literal["received", "missing", "off"]:
-        """Whether this run's telemetry has arrived here, has not although the job sends some, or is switched off."""
+        """The state of this run's telemetry: "received", "missing" (enabled, but none has arrived) or "off"."""
         since_s = self.job.resumed_s
         if any(series.ring.newest_s > since_s for name in SENT_BY_ALL_JOBS for series in self.store.named(name)):
             return "received"
@@ -203,7 +209,7 @@ class DashboardState:
         await self.sender.close()
 
     def reopen_read_only(self) -> None:
-        """Make a closed board readable again. It writes nothing more, because a resume may move its files."""
+        """Reopen the history database read-only after `close`. Resuming the job may move the database files."""
         self.history.reopen_read_only()
         self._due_s.clear()
         self._insights = None
@@ -211,7 +217,10 @@ class DashboardState:
     # ---- alerts
 
     def _alert(self, now_s: float) -> None:
-        """Evaluate the rules and notify. `self.now_s` stops when the job ends, so a failure forces a last round."""
+        """Evaluate the alert rules and send notifications.
+
+        `self.now_s` stops advancing when the job ends, so a job failure forces one final evaluation.
+        """
         self._reload_rules(now_s)
         if is_last := bool(self.job.failure) and not self._has_failed:
             self._has_failed = True
@@ -222,10 +231,11 @@ class DashboardState:
             self._notify(now_s)
 
     def _notify(self, now_s: float) -> None:
-        """Send the notifications that are due.
+        """Send the alert notifications that are due.
 
-        A relieved stand-in gets no telemetry, so its alerts only seem to be resolved. It sends nothing but the end of
-        its own alert, and begins anew if it is needed again.
+        A stand-in dashboard replaces the submitting host's dashboard during an outage. Afterwards the stand-in receives
+        no telemetry, so its alerts wrongly appear resolved. It then sends only the notifications of STAND_IN_ALERT,
+        until it is needed again.
         """
         was_on_standby, self._is_on_standby = self._is_on_standby, self.job.stands_in and not self.job.needs_stand_in
         if was_on_standby and not self._is_on_standby:
@@ -244,7 +254,10 @@ class DashboardState:
         self.alerts.replace_rules(self.rulebook.rules)
 
     async def _measure_hosts(self, now_s: float) -> None:
-        """Record the gauges of a job whose coordinators move, and copy the rules for a stand-in."""
+        """Record the redundancy metrics of a job whose coordinators can move between hosts.
+
+        Also copy the alert rules, so that a replacement dashboard on another host can use them.
+        """
         self._due_s[self._measure_hosts] = now_s + HOSTS_S
         status = self.job.status
         if self.job.is_over:
@@ -313,7 +326,7 @@ class DashboardState:
         return [{"id": insight.id, **asdict(insight)} for insight in shown]
 
     def events(self) -> list[Event]:
-        """Return the events as users see them, oldest first. Unlike in the store, a failover is no partition."""
+        """Return the job's events, oldest first. A partition event caused by a failover is renamed to an outage."""
         return events_with_outages(self.store, self.job.status, self.now_s)
 
     def _relabel_outage(self, event: Event) -> Event:

@@ -73,7 +73,7 @@ class Insight:
 
 
 def straggler(figures: InsightQueries) -> Iterator[Insight]:
-    """Yield advice if a worker is slow, unless it only shares a core with other workers, as a replacement would."""
+    """Yield advice to replace a slow worker, unless the worker is slow only because it shares a CPU core."""
     # early passes are slower
     warmed_up = figures.by(WORKER, "count_over_time(orch_pass_duration_seconds[2m] offset 15s)")
     passes = figures.by(WORKER, "quantile_over_time(0.5, orch_pass_duration_seconds[2m])")

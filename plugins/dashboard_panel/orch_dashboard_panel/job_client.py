@@ -65,14 +65,15 @@ class Job:
     def is_over(self) -> bool:
         """Whether the job has ended.
 
-        A stand-in runs until its agent ends it. Without a leader, `orch status` cannot tell on a worker's host whether
-        the job still runs, and that is when alerts matter.
+        A stand-in dashboard, which replaces the submitting host's dashboard, runs until its agent stops it. On a
+        worker's host, `orch status` cannot determine whether a job without a leader is still running, and alerts matter
+        most in that situation.
         """
         return self.status.get("status") in FINAL and (not self.stands_in or self._is_confirmed)
 
     @property
     def has_result(self) -> bool:
-        """Whether the job has ended, and `status` describes how."""
+        """Whether the job has ended and `status` contains its final result."""
         return self.is_over and bool(self.status.get("end"))
 
     @property
@@ -85,18 +86,24 @@ class Job:
 
     @property
     def has_ended_since_start(self) -> bool:
-        """Whether the job, which is over, has ended since this dashboard started."""
+        """Whether the finished job ended after this dashboard started."""
         return (self._was_running or self._is_confirmed) and not self._had_summary
 
     @property
     def _is_confirmed(self) -> bool:
-        """Whether a coordinator or a recorded failure confirms the status. A stand-in's agent may fail alone."""
+        """Whether the status comes from a coordinator or includes a recorded job failure.
+
+        A stand-in dashboard ignores a failure of its agent, because the job may still be running.
+        """
         failure = self.status.get("failure")
         return bool(self.status.get("by") or (failure and not (self.stands_in and failure.get("worker") == "agent")))
 
     @property
     def needs_stand_in(self) -> bool:
-        """Whether the submitting host's dashboard is away. Only a leader can tell that it is back."""
+        """Whether another dashboard must replace the dashboard of the host that submitted the job.
+
+        The value is true until an up-to-date status reports that the original dashboard is in use.
+        """
         return bool(self.status.get("stale")) or self.status.get("dashboard") != SUBMITTER
 
     @property
@@ -114,7 +121,7 @@ class Job:
 
     @property
     def resumed_s(self) -> float:
-        """The Unix time before which ids of workers and numbers of views belong to earlier runs, or 0."""
+        """The Unix time at which the job was resumed, or 0. Older worker ids and view numbers are from earlier runs."""
         return self.started_s if self.earlier_runs else 0.0
 
     @property
@@ -207,12 +214,12 @@ class Job:
 
 
 def name_digest(name: str) -> str:
-    """Return the digest of a job's name, by which a tab recognizes its job's dashboard without a token."""
+    """Return a hash of a job's name. A browser tab uses the hash to identify the job's dashboard without a token."""
     return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def _host(described: Mapping[str, Any], *, moves: bool) -> str:
-    """Return the submitting host's address in a job of `--on`, or "" if it has no route to the coordinators."""
+    """Return the address of the host that ran `orch run --on`, or "" if that host cannot reach the coordinators."""
     host, port = split(str(described["coordinators"][0]["address"]))
     try:
         return own_address(host, port) if moves else host

@@ -1,4 +1,4 @@
-"""The dashboard's life after the end of its job, during which open tabs show the result and can still be used.
+"""Keeping the dashboard running after its job has ended, so that open browser tabs remain usable.
 
 The job waits until the tabs have had time to receive the result, because a container or a scheduler ends all processes
 when the job exits. After that the dashboard *lingers* without a parent. It exits when the last tab has closed, when
@@ -53,7 +53,7 @@ async def linger(
 
 
 def evict(port: int) -> None:
-    """End this user's lingering dashboard on `port`, if there is one, and wait until it has exited."""
+    """Stop this user's dashboard of a finished job if it still occupies `port`, and wait until it has exited."""
     with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(OSError):
         connection.settimeout(EXIT_S)
         connection.connect(_address(port))
@@ -71,7 +71,10 @@ def _is_evicted(listener: socket.socket) -> bool:
 
 
 def _is_own(connection: socket.socket) -> bool:
-    """Return whether the peer belongs to this user. Anybody else who took the port would get the open tabs' cookies."""
+    """Return whether the process at the other end of the socket belongs to the current user.
+
+    Another user who took over the port would receive the cookies of the open tabs.
+    """
     _pid, user, _group = struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return bool(user == os.geteuid())
 
@@ -82,7 +85,7 @@ def _address(port: int) -> str:
 
 
 def _release_parent() -> None:
-    """End the parent's wait, and close the inherited output, so that a pipeline such as `orch run | tee` ends too."""
+    """Let the parent process exit, and close the inherited output so that `orch run | tee` also finishes."""
     with contextlib.suppress(OSError):  # the parent was killed
         os.write(sys.stdout.fileno(), LINGERS)
     with open(os.devnull, "wb") as nothing:

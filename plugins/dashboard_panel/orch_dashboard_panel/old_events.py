@@ -1,4 +1,4 @@
-"""The reader for events that earlier releases stored, which had a view's members and reason only in their text."""
+"""Conversion of events from earlier orch releases, which stored the details of a membership change only as text."""
 
 import re
 from dataclasses import replace
@@ -11,7 +11,7 @@ _VIEW: Final = re.compile(r"view (\d+)(?:: ([^(]+)| has (\d+) members) \((.*)\)"
 
 
 def upgrade_event(event: Event) -> Event:
-    """Return `event` with the attributes that its text implies, if it is an old one."""
+    """Return `event` in the current format. The attributes of an old-format event are parsed from its text."""
     is_old = event.name == EventKind.VIEW.log_name and "orch.workers" not in event.attributes
     if not is_old or (found := _VIEW.fullmatch(event.text)) is None:
         return event

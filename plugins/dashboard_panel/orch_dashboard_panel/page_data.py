@@ -1,4 +1,4 @@
-"""The data that the pages' process requests from the dashboard, over a Unix socket in a private folder.
+"""The read-only data service that the Panel server process queries over a private Unix socket.
 
 A request is a kind and its arguments. A connection carries a JSON list of requests, and returns a pickled list of their
 results, which contain arrays. No request changes anything, so no Panel callback can act on the job through this socket.
@@ -79,7 +79,7 @@ def _query(board: DashboardState, query: str, period_s: float) -> list[Points]:
 
 
 def _events(board: DashboardState, name: str) -> list[dict[str, Any]]:
-    """Return the newest events called `name`, or else all but the checkpoints, which the history lists."""
+    """Return the newest events called `name`. If `name` is empty, include all kinds of events except checkpoints."""
     found = (
         e for e in reversed(board.events()) if (e.name == name if name else e.name != EventKind.CHECKPOINT.log_name)
     )

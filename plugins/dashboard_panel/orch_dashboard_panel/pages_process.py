@@ -1,4 +1,4 @@
-"""The child process that serves the pages, as its parent sees it.
+"""Starting and stopping the child process that runs the Panel server.
 
 This module imports only the standard library, so that the child can start while the dashboard is still importing.
 """

@@ -38,7 +38,10 @@ HEADERS: Final = {
 
 
 class PagesProxy:
-    """The pages that show `board`, and their static files. `process` is their server, if that has been started."""
+    """A proxy that forwards page requests for the dashboard `board` to the Panel server, and serves static files.
+
+    `process` is the Panel server, if it has already been started.
+    """
 
     def __init__(self, board: DashboardState, process: PagesProcess | None = None) -> None:
         self._board, self._folder, self._process = board, board.job.folder, process

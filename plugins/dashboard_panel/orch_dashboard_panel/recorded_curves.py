@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 
 
 def read(job: Job) -> Curves:
-    """Return the job's curves; none if they cannot be read. Blocks."""
+    """Read the job's recorded curves with blocking I/O. The result is empty if they cannot be read."""
     parts = [path for path in job.folder.parent.glob(f"{glob.escape(job.name)}@*") if path != job.folder]
     try:
         return read_curves(job.folder, parts)
@@ -44,7 +44,7 @@ def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterato
 
 
 def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.inf) -> bool:
-    """Add the recorded values before `until_s` to `store` where it has no telemetry, and return whether any were."""
+    """Fill gaps in the telemetry of `store` with recorded values before `until_s`. Return whether any were added."""
     others = {name: curve for name, curve in curves.steps.items() if name != "loss"}
     wanted: list[tuple[str, Labels, Curve]] = [
         (metric, (("orch_name", name),), curve)
@@ -57,9 +57,10 @@ def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.
 
 
 def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float) -> int:
-    """Add the missing points of `curve` to the series that reported last before each, and return their number.
+    """Insert the points of `curve` that telemetry lacks, and return how many were inserted.
 
-    A series of their own would consist of fragments, and its last value would count in queries and alerts.
+    Each point is added to the series that reported most recently before the point. A separate series would consist of
+    fragments, and its outdated last value would affect queries and alerts.
     """
     if not len(curve.time):
         return 0
@@ -82,7 +83,10 @@ def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float)
 
 
 def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
-    """Return the times and values of `curve` at the store's resolution for their age, and that resolution."""
+    """Downsample `curve` to the store's resolution, which is coarser for older points.
+
+    Return the remaining times and values, and the resolution of each point in seconds.
+    """
     curve = curve[curve.time >= now_s - TIERS[-1].retention_s]
     curve = curve[curve.time.argsort(kind="stable")]
     width_s = np.select(
@@ -93,7 +97,10 @@ def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
 
 
 def _insert(series: Series, points: Floats, now_s: float) -> None:
-    """Add `points` to each resolution that will not get them by downsampling. Hold the store's lock."""
+    """Insert `points` into `series`, including the time windows that have already been downsampled.
+
+    The caller must hold the store's lock.
+    """
     series.ring.restore(RAW, points)
     for tier in WINDOWS:
         old = points[:, points[0] < max(series.sealed.get(tier, -np.inf), now_s - RAW.retention_s)]

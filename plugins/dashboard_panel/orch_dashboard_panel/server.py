@@ -133,7 +133,7 @@ async def serve_board(
     started: PagesProcess | None = None,
     orphaned: asyncio.Event | None = None,
 ) -> None:
-    """Serve an already loaded `board` and then close it. The other arguments are those of :func:`serve`."""
+    """Serve the loaded dashboard state `board`, and then close it. See :func:`serve` for the other arguments."""
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
     app = create_app(board)
@@ -223,7 +223,7 @@ class _Web(uvicorn.Server):
         self._ended = ended
 
     async def main_loop(self) -> None:
-        """Wait for the end. uvicorn would look ten times a second, on a core that training needs."""
+        """Wait for shutdown without polling. uvicorn's own loop polls ten times a second, which costs CPU time."""
         while not self._ended.is_set():
             await self.on_tick(0)  # renews the Date header
             with contextlib.suppress(TimeoutError):
@@ -329,7 +329,7 @@ def _listen(host: str, port: int) -> tuple[socket.socket, str]:
 
 
 def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner_token: str, note: str) -> Addresses:
-    """Return the addresses. A page that is meant for other people is announced without the owner's token."""
+    """Return the dashboard's URLs. If the dashboard is shared with other people, omit the owner's token."""
     host = settings.host
     page = f"http://{joined('localhost' if host == '127.0.0.1' else host, port)}/"
     visit, notes = f"{page}?token={owner_token}", [note]

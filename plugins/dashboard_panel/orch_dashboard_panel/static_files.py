@@ -1,4 +1,4 @@
-"""The pages' scripts and style sheets, which are compressed only once, and which browsers may keep."""
+"""Serving the pages' scripts and style sheets, which are compressed once and can be cached by browsers."""
 
 import asyncio
 import functools

@@ -1,4 +1,4 @@
-"""Two operations on groups of asyncio tasks."""
+"""Helpers that wait for the first of several asyncio tasks, or cancel all of them."""
 
 import asyncio
 from collections.abc import Awaitable, Collection

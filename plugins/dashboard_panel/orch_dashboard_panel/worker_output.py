@@ -30,7 +30,7 @@ def find_logs(run_folder: Path) -> dict[str, Path]:
 
 
 def read_excerpts(run_folder: Path, worker: str, search: str) -> list[Excerpt]:
-    """Return the excerpt of `worker`, or for "" those of the workers that have printed most recently.
+    """Return the log excerpt of `worker`. If `worker` is "", return excerpts of the most recently written logs.
 
     `search` is plain text, and its case is ignored.
     """

@@ -47,9 +47,10 @@ def router(board: DashboardState) -> APIRouter:
 
 
 def describe_views(board: DashboardState) -> list[dict[str, Any]]:
-    """Return this run's views, newest first, merged from spans, events, the job's summary and its current status.
+    """Return the membership views of the current run, newest first.
 
-    Spans are not enough: a leader that dies loses those of its last half second, whereas events come from the agent.
+    The result merges spans, events, the job's summary and its status. Spans alone are not enough, because a leader that
+    dies loses the spans of its last half second.
     """
     since_s = board.job.resumed_s
     with board.store.lock:

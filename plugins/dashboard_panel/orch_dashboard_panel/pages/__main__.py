@@ -53,7 +53,7 @@ def _free_when_closed() -> None:
 
 
 def _read_ahead(snapshot: Snapshot, job: str) -> Selected | None:
-    """Read all jobs and the curves of `job`, which visits reuse for as long as the caller keeps the result."""
+    """Preload all jobs and the curves of `job`. The data stays cached while the caller holds the return value."""
     JobTable(lambda _: None)  # imports what Panel imports for its first table
     with suppress(Exception):  # the first visit shows the error
         snapshot.read()

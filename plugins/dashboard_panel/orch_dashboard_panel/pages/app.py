@@ -74,7 +74,7 @@ class App:
         pn.state.on_session_destroyed(lambda _: reader.listeners.difference_update({self._prepare, self._schedule}))
 
     def template(self, scope: str) -> pn.Template:
-        """Return the frame of all pages. `scope` says which jobs the Runs page shows."""
+        """Return the page template that all pages share. `scope` selects the jobs that the Runs page shows."""
         panes = {"facts": self._facts, "clock": self._clock, "problems": self._problems}
         # A pane that is a root would make Panel load MathJax, which is its largest script.
         roots: dict[str, Any] = {name: pn.Row(one, **STYLE) for name, one in panes.items()} | {"tab": self._tab}
@@ -125,7 +125,7 @@ class App:
         self._schedule()
 
     def _invalidate(self, name: str) -> None:
-        """Build the page `name` unless it exists, and make its next update a complete one."""
+        """Mark the page `name` for a full update, and build the page first if it does not exist."""
         if name not in self._pages:
             try:
                 self._pages[name] = self._menu[name][1]()
@@ -169,7 +169,10 @@ class App:
         return False not in [self._show_page(name, is_overdue=is_overdue) for name in names]
 
     def _show_result(self) -> None:
-        """Send the final state of one more page, even to a hidden or paused tab, which may outlive the server."""
+        """Update the next page that does not yet show the job's final state.
+
+        Hidden and paused tabs are updated too, because a tab may stay open after the server exits.
+        """
         name = self._name if self._name in self._unfinished else self._unfinished[0]
         self._show_header(self._view(name))
         self._invalidate(name)

@@ -1,4 +1,4 @@
-"""The state that a session shares with its browser tab. `browser_tab.js` is the other side."""
+"""The state that a Panel session shares with its browser tab. The browser's code is in `browser_tab.js`."""
 
 import json
 from datetime import timedelta, timezone, tzinfo
@@ -14,7 +14,7 @@ from orch_dashboard_panel.runs.style import widget
 
 
 class BrowserTab(JSComponent):
-    """An invisible component that reports the tab's address, theme and progress in painting."""
+    """An invisible component that reports the browser tab's URL, its theme and which updates it has rendered."""
 
     route = param.String("", doc="The address after #, such as incidents/3.")
     colors = param.Dict({}, doc="The colors of the theme, which a canvas cannot take from CSS.")
@@ -30,7 +30,7 @@ class BrowserTab(JSComponent):
 
     @property
     def is_painted(self) -> bool:
-        """Whether the tab has painted every update that it was sent."""
+        """Whether the browser tab has rendered every update that the server has sent."""
         return bool(self.painted == self.sent)
 
     def time_zone(self) -> tzinfo:
@@ -44,12 +44,14 @@ class BrowserTab(JSComponent):
         self._send_msg({"route": route})
 
     def notify(self, sentence: str) -> None:
-        """Show a sentence for some seconds."""
+        """Show a short notification in the browser for a few seconds."""
         self._send_msg({"sentence": sentence})
 
 
 def action_button(label: str, source: Any, path: str, **body: Any) -> pn.widgets.Button:
-    """Return a button with which the browser posts to the REST API, after the question of :func:`set_questions`.
+    """Return a button that asks for confirmation and then sends a POST from the browser to the REST API.
+
+    Set the confirmation prompts with :func:`set_questions`.
 
     "{}" stands for the value of the widget `source`. The button has no Python callback, so the API's check of the
     viewer's token is the only way to act.
@@ -63,5 +65,5 @@ def action_button(label: str, source: Any, path: str, **body: Any) -> pn.widgets
 
 
 def set_questions(button: pn.widgets.Button, questions: dict[str, str]) -> None:
-    """Set what an action button asks for each value of its widget. The key "" stands for all other values."""
+    """Set an action button's confirmation prompt for each value of its widget. The key "" holds the default."""
     button.tags = [json.dumps(questions)]

@@ -1,4 +1,4 @@
-"""Cards and pages: the Panel objects that show what functions of a `JobView` return."""
+"""The `Card` and `Page` classes, which display a job's data as Panel objects."""
 
 import html
 import logging
@@ -19,7 +19,10 @@ logger = logging.getLogger(__name__)
 
 
 class _Markup(pn.pane.HTML):
-    """An HTML pane that sends only its text. Panel's adds its style sheets, and the browser lays out all charts."""
+    """An HTML pane that sends only the changed text to the browser.
+
+    Panel's own pane also sends its style sheets, which makes the browser lay out all charts again.
+    """
 
     priority = False  # `pn.panel` never chooses it
 
@@ -44,7 +47,7 @@ def set_options(select: pn.widgets.Select, options: list[str], default: int = 0)
 
 
 def set_markup(target: pn.pane.HTML, markup: Html) -> None:
-    """Change a pane's content unless it is the same, which keeps the viewer's selection and focus."""
+    """Set a pane's HTML only if it has changed, so that the viewer keeps the text selection and focus."""
     if target.object != markup:
         target.object = str(markup)
 
@@ -145,7 +148,7 @@ class Card(pn.viewable.Viewer):
 
 
 class UrgentCard(Card):
-    """A card that is updated in every tick, because it reports failures."""
+    """A card that reports failures, and is therefore updated twice a second."""
 
     def _show(self, content: Any, job: JobView, colors: dict[str, str]) -> None:
         self._ticks = 1

@@ -29,7 +29,7 @@ BARS_PER_S, MAX_TICKS = 1000, 8  # a denser chart is updated less often
 
 
 class _ChartCard(Card):
-    """A card whose plot, and each layer of that, is created when it first has data."""
+    """The base class of chart cards. The plot and each of its layers are created when they first have data."""
 
     def __init__(
         self, title: str, content: Callable[[JobView], Any], about: str = "", *, height: int = 190,
@@ -153,7 +153,7 @@ class LineCard(_ChartCard):
 
 
 class BarCard(_ChartCard):
-    """A `Card` whose `content` returns `Bars`."""
+    """A card that draws a horizontal bar chart. Its `content` function returns a `Bars` object."""
 
     def _show(self, content: Bars, job: JobView, colors: dict[str, str]) -> None:
         self._frame(content, colors)

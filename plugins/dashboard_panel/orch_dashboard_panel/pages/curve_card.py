@@ -1,4 +1,4 @@
-"""The card that shows the chart of the Runs page for the dashboard's own job."""
+"""A card that plots the current job's training curves, with the same chart as the Runs page."""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +15,10 @@ from orch_dashboard_panel.runs.style import widget
 
 
 class CurveCard(Card):
-    """A `Card` whose `content` returns `Traces`. With `has_controls`, the viewer chooses the scale and smoothing."""
+    """A card that plots the training curves (`Traces`) that its `content` function returns.
+
+    With `has_controls`, the viewer can choose the scale and the smoothing.
+    """
 
     def __init__(
         self, title: str, content: Callable[[JobView], Traces | None], *, height: int, has_controls: bool = False,

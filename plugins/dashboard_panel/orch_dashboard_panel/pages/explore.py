@@ -29,7 +29,7 @@ COLUMNS: Final = {"metric": "19%", "kind": "7%", "unit": "7%", "series": "5%", "
 
 
 class Explore(Page):
-    """The query is the rest of the page's address, so that it can be bookmarked."""
+    """The Explore page, which plots a query. The query is stored in the URL, so that it can be bookmarked."""
 
     def __init__(self, tab: BrowserTab) -> None:
         self._tab, self._shown = tab, ""
@@ -83,7 +83,7 @@ def result(job: JobView, query: str) -> Lines:
 
 
 def exports(query: str) -> Html:
-    """Return the links to the exports. Those take only a selector, so they get the first one in `query`."""
+    """Return the download links for `query`. An export accepts only a selector, so the query's first one is used."""
     match = urlencode({"match": found[0] if (found := SELECTOR.search(query)) else query})
     paths = {"JSON": f"export?format=json&{match}", "CSV": f"export?format=csv&bom=true&{match}"}
     paths |= {"Steps as CSV": "steps?bom=true", "Everything as JSON": "export?format=json"}

@@ -1,4 +1,7 @@
-"""The Incidents page: the history of all runs. Telemetry adds the replay of a recovery and the cost of a checkpoint."""
+"""The Incidents page, which shows the history of all runs of the job.
+
+If telemetry is available, the page also shows the timeline of each recovery and the cost of each checkpoint.
+"""
 
 from dataclasses import replace
 from typing import Any, Final
@@ -168,7 +171,11 @@ def _recoveries(job: JobView) -> dict[Any, Json]:
 
 @shared
 def _chosen(job: JobView) -> tuple[Json, Json]:
-    """Return the incident whose id or trace the address names, or else the newest with a recovery, and its recovery."""
+    """Return the incident to show in detail, and its recovery.
+
+    The URL selects an incident by its id or trace id. The default is the newest incident that has a recovery, or else
+    the newest incident.
+    """
     found = [(one, _recoveries(job).get(one["id"], {})) for one in job.history["incidents"]]
     named = [(one, recovery) for one, recovery in found if job.choice in (str(one["id"]), recovery.get("trace"))]
     return (named or [pair for pair in found if pair[1]] or found or [({}, {})])[-1]

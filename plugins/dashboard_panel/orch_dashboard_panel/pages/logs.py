@@ -38,7 +38,7 @@ class Logs(Page):
 
 
 def route(run: int, worker: str = "") -> str:
-    """Return the address of one worker's output in a run, or that of all workers."""
+    """Return the address of the Logs page for a run, showing either one worker or all workers."""
     return f"logs/{run}/{worker}"
 
 
@@ -80,7 +80,7 @@ def _highlighted(line: str, search: str) -> Html:
 
 
 def _chosen(job: JobView) -> tuple[int, str]:
-    """Return the run and the worker that the address names. The default is the last run, and "" for all workers."""
+    """Return the run and the worker selected in the URL. The defaults are the last run and "" (all workers)."""
     run, _, worker = job.choice.partition("/")
     return int(run) if run in map(str, range(1, _last_run(job))) else _last_run(job), worker
 

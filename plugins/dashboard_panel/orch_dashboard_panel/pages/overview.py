@@ -21,7 +21,7 @@ from orch_dashboard_panel.runs.style import widget
 
 
 class Overview(Page):
-    """The top of the first page, which fills about one screen."""
+    """The top part of the Overview page, which fills about one screen."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -37,7 +37,7 @@ class Overview(Page):
 
 
 class OverviewDetails(Page):
-    """The rest of the first page, which ends with the cards that plugins have `added`.
+    """The lower part of the Overview page. The plugins' cards, `added`, come last.
 
     A tab receives this part after it has painted the top, because a browser shows nothing until all charts are built.
     """

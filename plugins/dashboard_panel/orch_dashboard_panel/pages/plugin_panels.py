@@ -10,7 +10,10 @@ from orch_dashboard_panel.runs.plugin_tabs import KIND
 
 
 def create() -> tuple[list[Card], dict[str, tuple[str, Callable[[], Page]]]]:
-    """Return the plugins' cards for one viewer, and the title and factory of each of their pages, by address."""
+    """Create the cards and pages that plugins add for one viewer.
+
+    Return the list of cards, and a dict that maps each page's address to its title and factory.
+    """
     cards: list[Card] = []
     pages: dict[str, tuple[str, Callable[[], Page]]] = {}
     for name in dict.fromkeys(plugin.name for plugin in plugins.installed().available() if plugin.kind == KIND):

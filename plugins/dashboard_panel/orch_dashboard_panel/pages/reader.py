@@ -1,4 +1,4 @@
-"""The one reader of the job's data, which repeats the requests that visible cards have made recently.
+"""The shared reader that polls the dashboard for the data that visible cards have recently requested.
 
 Each result replaces the previous one. So a tab that has been open for a day shows the same as a new one, and needs no
 more memory.
@@ -29,7 +29,7 @@ COSTLY_REST_S = (2.0, 30.0)  # at least, at most
 
 
 class Reader:
-    """The cache of what `page_data` returns on `socket`, and of the curves in the job's `folder`."""
+    """A cache of the job's data, fetched from the dashboard over `socket` and from the curve files in `folder`."""
 
     def __init__(self, socket: Path, folder: Path) -> None:
         self.listeners: set[Callable[[], None]] = set()  # called in each tick, and when a first result has arrived
@@ -43,11 +43,11 @@ class Reader:
         self._has_result = False
 
     def view(self, period_s: float, choice: str = "", zone: tzinfo = UTC) -> JobView:
-        """Return the newest view of the job. Viewers with the same arguments share it, and its computed content."""
+        """Return the newest `JobView`. Viewers that pass the same arguments share the object and its cached results."""
         return self._views.setdefault((period_s, choice, zone), JobView(self._result, period_s, choice, zone))
 
     def has_result(self) -> bool:
-        """Return whether the job has ended. From then on, all views have its final data."""
+        """Return whether the job has ended and every `JobView` has the job's final data."""
         self._used[HAS_RESULT] = self.tick
         return self._has_result
 
@@ -91,7 +91,7 @@ class Reader:
                 follower.cancel()
 
     async def _read_final_data(self) -> None:
-        """Replace all results after the job's end. Those of costly requests may be half a minute old."""
+        """Fetch all cached results again after the job has ended, because some may be half a minute old."""
         for follower in self._followers.values():
             follower.cancel()
         self._followers.clear()

@@ -78,7 +78,7 @@ class Chart:
                 source.data = {column: [row[i] for row in rows[layer]] for i, column in enumerate(COLUMNS[layer])}
 
     def _thinned(self, x: Floats, y: Floats) -> tuple[Floats, Floats]:
-        """Return the outline of a whole curve, with more detail where the viewer has zoomed in."""
+        """Downsample a curve for drawing, keeping more points in the range that the viewer has zoomed in on."""
         limit = min(POINTS_PER_LINE, POINTS_PER_CHART // len(self._lines))
         rows = outline(y, np.arange(len(x)), limit)
         if self._zoom is not None:
@@ -124,7 +124,7 @@ class Chart:
 
 
 def _mark_rows(trace: Trace, y: Floats) -> Iterator[tuple[Any, ...]]:
-    """Yield the rows that place the marks of `trace` on its line. Checkpoints are many, so their marks are small."""
+    """Yield the data rows for the event markers of `trace`. Checkpoints are frequent, so their markers are small."""
     places, known = [mark.x for mark in trace.marks], np.isfinite(y)
     heights = np.interp(places, trace.x[known], y[known]) if known.any() else np.full(len(places), np.nan)
     for mark, height in zip(trace.marks, heights, strict=True):

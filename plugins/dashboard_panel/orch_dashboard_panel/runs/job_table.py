@@ -77,7 +77,10 @@ def _searched(job: Job) -> str:
 
 
 def _frame(jobs: Sequence[Job], metrics: Sequence[str], zone: tzinfo) -> tuple[pd.DataFrame, dict[str, str]]:
-    """Return the table and its titles. Metrics' names are only in the titles, which Tabulator takes as HTML."""
+    """Return the table's data and column titles.
+
+    Metric names appear only in the titles, which Tabulator renders as HTML.
+    """
     columns: dict[str, Any] = {
         "job": [job.name for job in jobs],
         "state": [job.state for job in jobs],

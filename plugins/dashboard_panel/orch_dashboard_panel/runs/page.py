@@ -85,7 +85,7 @@ class RunsPage(pn.viewable.Viewer):
         return self.layout
 
     def follow(self) -> None:
-        """Show what running jobs have added, if a reading is due."""
+        """Update the page with new data from running jobs, if the polling interval has passed."""
         self._snapshot.follow(self._show_snapshot)
 
     def show_error(self, error: Exception) -> None:

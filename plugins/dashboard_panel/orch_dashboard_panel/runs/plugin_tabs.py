@@ -37,7 +37,7 @@ class PluginTab:
         self._shown: list[str] | None = None
 
     def show(self, jobs: Sequence[Job]) -> None:
-        """Show the plugin's panel for `jobs`, unless the tab has that for the same selection."""
+        """Show the plugin's panel for `jobs`, unless the tab already shows it for the same jobs."""
         if self._shown == (names := [job.name for job in jobs]):
             return
         self._shown = names

@@ -39,13 +39,13 @@ class Trace:
     marks: Sequence[TraceMark] = ()
 
     def window(self, smoothing: float) -> int:
-        """Return the odd number of values to average: from 1 if `smoothing` is 0, to a fifth of all if it is 1."""
+        """Return the odd size of the smoothing window: 1 for `smoothing` 0, up to a fifth of the points for 1."""
         return 1 if self.is_evaluation else int(max(1, len(self.y) / 5) ** smoothing) // 2 * 2 + 1
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
 class Selected:
-    """A selected job with its curves, as they were read, and its color."""
+    """A job that is selected on the Runs page, with its loaded curves and its line color."""
 
     job: Job
     curves: Mapping[str, Curve]
@@ -53,7 +53,7 @@ class Selected:
 
     @classmethod
     def of(cls, job: Job, color: str) -> "Selected":
-        """Read the curves of `job`, unless a viewer has them for the same snapshot of it."""
+        """Load the curves of `job`, reusing the curves that another viewer has loaded for the same job snapshot."""
         known = _in_use.get(id(job))
         curves = known.curves if known is not None else {} if job.state == UNREADABLE else job.arrays()
         selected = _in_use[id(job)] = cls(job, curves, color)
@@ -86,7 +86,7 @@ _in_use: "WeakValueDictionary[int, Selected]" = WeakValueDictionary()  # by the 
 
 
 def drawable(values: Floats, *, is_log: bool) -> Floats:
-    """Return `values` with NaN, which a chart shows as a gap, in place of those that its scale has no position for."""
+    """Return `values` with NaN in place of each value that the axis scale cannot show. NaN is drawn as a gap."""
     return np.where(np.isfinite(values) & ((values > 0) | (not is_log)), values, np.nan)
 
 
@@ -123,7 +123,7 @@ def _window_sums(values: Floats, size: int) -> Floats:
 
 
 def outline(values: Floats, rows: NDArray[np.intp], limit: int) -> NDArray[np.intp]:
-    """Choose about `limit` of `rows`: the lowest and the highest value of each stretch, so that no spike is lost."""
+    """Downsample `rows` to about `limit`, keeping each interval's minimum and maximum so that no spike is lost."""
     if len(rows) <= limit:
         return rows
     size = -(-2 * len(rows) // limit)

@@ -1,4 +1,4 @@
-"""The jobs that the viewers of a Runs page share, and the limit on the CPU time spent on following them."""
+"""A cache of jobs that all viewers of the Runs page share, with a limit on the CPU time spent refreshing it."""
 
 import time
 from collections.abc import Callable, Mapping
@@ -10,7 +10,7 @@ FOLLOWING_SHARE = 0.05  # of a core, for all viewers together; a long job is rea
 
 
 class Snapshot:
-    """The jobs in `catalog`, or the job `only`, as they were last read."""
+    """The cached state of all jobs in `catalog`, or of a single job if `only` names one."""
 
     def __init__(self, catalog: Catalog, only: str | None = None) -> None:
         self._catalog, self._only = catalog, only
@@ -18,12 +18,15 @@ class Snapshot:
         self.jobs: Mapping[str, Job] = {}  # by name; each reading replaces the mapping
 
     def read(self) -> None:
-        """Read what has changed on disk."""
+        """Update the cached jobs with the changes on disk."""
         self.jobs = {job.name: job for job in self._catalog.jobs(self._only)}
         self._due_at = time.monotonic() + FRESH_S
 
     def follow(self, show: Callable[[], None]) -> None:
-        """Read the jobs if that is due, and call `show`. The CPU time of both postpones the next reading."""
+        """Reload the jobs if a refresh is due, and call `show`.
+
+        The more CPU time these two operations take, the later the next refresh happens.
+        """
         began = time.thread_time()
         if time.monotonic() >= self._due_at:
             self.read()

@@ -54,7 +54,7 @@ return local.slice(apart >= 216e5 ? 5 : 11, apart >= 6e4 ? 16 : apart >= 1000 ? 
 
 
 def card() -> dict[str, Any]:
-    """Return the arguments that make a Panel layout a card."""
+    """Return the keyword arguments that style a Panel layout as a card."""
     return {"styles": {**CARD}, "sizing_mode": "stretch_width", "margin": 0}
 
 
@@ -64,12 +64,15 @@ def widget(**arguments: Any) -> dict[str, Any]:
 
 
 def text(markup: str = "", **arguments: Any) -> pn.pane.HTML:
-    """Return a pane for HTML, in which the caller has escaped all text of users."""
+    """Return an HTML pane. The caller must escape any user-provided text."""
     return pn.pane.HTML(markup, disable_math=True, **widget(**{"sizing_mode": "stretch_width", **arguments}))
 
 
 def themed(content: Any) -> Any:
-    """Make a plugin's Panel object and its parts follow the page's theme, and return it. Its own style sheets win."""
+    """Apply the page's theme to a plugin's Panel object and its children, and return the object.
+
+    The object's own style sheets take precedence.
+    """
     for part in content.select():
         if "stylesheets" in part.param and not {WIDGETS, PAGE} & {*part.stylesheets}:
             part.stylesheets = [WIDGETS, *part.stylesheets]

@@ -1,1 +1,1 @@
-"""What the pages say: functions from a `JobView` to HTML, lines and bars, which need neither Panel nor a browser."""
+"""Functions that compute the pages' HTML and chart data from a `JobView`, without Panel or a browser."""

@@ -31,6 +31,6 @@ def packed(colors: Iterable[str]) -> Packed:
 
 
 def heat(ratios: ArrayLike) -> Packed:
-    """Return the colors of ratios to the median, from teal through amber to red."""
+    """Return heat map colors, from teal through amber to red, for values given as ratios to the median."""
     channels = [np.interp(np.asarray(ratios), [*HEAT], one).round() for one in zip(*HEAT.values(), strict=True)]
     return np.asarray(np.dot([1 << 24, 1 << 16, 1 << 8], channels) + 255, np.uint32)

@@ -1,4 +1,7 @@
-"""The questions that the Cluster page asks before it removes, replaces or adds workers. "{}" is the viewer's choice."""
+"""The confirmation prompts for removing, replacing or adding workers on the Cluster page.
+
+In a prompt, "{}" is a placeholder for the value that the viewer has selected.
+"""
 
 from orch_dashboard_panel.pages.content.job_view import JobView
 from orch_dashboard_panel.pages.content.units import plural, slot
@@ -9,7 +12,7 @@ MAY_PAUSE = "If the script saves or logs only on the main worker, training pause
 
 
 def for_removal(job: JobView) -> dict[str, str]:
-    """Return the questions of the button Remove, by worker. The key "" stands for all other workers."""
+    """Return the confirmation prompts of the Remove button, by worker. The key "" holds the default prompt."""
     question, left, least = (
         "Remove {} from the job?",
         (job.status.get("wanted") or 1) - 1,
@@ -27,7 +30,7 @@ def for_removal(job: JobView) -> dict[str, str]:
 
 
 def for_replacement(job: JobView) -> dict[str, str]:
-    """Return the questions of the button Replace, by worker. The key "" stands for all other workers."""
+    """Return the confirmation prompts of the Replace button, by worker. The key "" holds the default prompt."""
     question = "Replace {} by a new worker?"
     if len(_ids(job)) < 2:
         return {"": f"{question} {ONLY_WORKER}"}
@@ -36,7 +39,7 @@ def for_replacement(job: JobView) -> dict[str, str]:
 
 
 def for_scaling(job: JobView) -> dict[str, str]:
-    """Return the questions of the button Scale, by number of workers. The key "" stands for all other numbers."""
+    """Return the confirmation prompts of the Scale button, by worker count. The key "" holds the default prompt."""
     if job.status.get("mode"):
         effect = "All workers restart, and the script continues from its last checkpoint."
     elif job.spec.get("fixed_shards", True):

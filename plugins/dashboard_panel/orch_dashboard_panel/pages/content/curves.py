@@ -1,6 +1,7 @@
-"""The loss and the evaluations of the whole job, by step, for the Overview's first charts.
+"""The data of the loss and evaluation charts on the Overview page.
 
-They come from the job's recorded curves. A job of a release that recorded none has only telemetry, which is by time.
+The charts plot the job's recorded curves by step. Older orch releases recorded no curves, so for their jobs the charts
+plot telemetry by time.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -55,7 +56,7 @@ def training_losses(job: JobView) -> Floats | None:
 
 @shared
 def _points(job: JobView) -> tuple[str, Mapping[str, Points]]:
-    """Return the kind of the x axis, and the x and y of each logged name."""
+    """Return the kind of x axis, and the x and y coordinates of each logged metric."""
     if job.curves:
         return STEP, {name: (curve.step, curve.value) for name, curve in job.curves.items()}
     return CLOCK, {name: (1000 * line.x, line.y) for name, line in training.reported(job).items()}

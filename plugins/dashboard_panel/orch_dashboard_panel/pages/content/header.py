@@ -9,7 +9,7 @@ from orch_dashboard_panel.pages.content.units import DASH, format_duration, mome
 
 
 def verdict(job: JobView) -> tuple[str, str]:
-    """Return the job's health in a word or two, and its hue."""
+    """Return a short label for the job's health, and the name of the label's color."""
     status, state = job.status["status"], job.progress["state"]
     if job.is_over:
         how = (job.status.get("end") or {}).get("how") or status  # "killed" is more specific than "failed"

@@ -22,7 +22,7 @@ class View(NamedTuple):
 
 
 def run_at(job: JobView, at_s: float) -> Json:
-    """Return the run of a moment, which is empty before the first one."""
+    """Return the last run of the job that started at or before `at_s`, or {} if there is none."""
     return next((run for run in reversed(job.history["runs"]) if run["started_at"] <= at_s), {})
 
 
@@ -31,7 +31,7 @@ def end_of(job: JobView, run: Json) -> float:
 
 
 def kind_of(incident: Json) -> tuple[str, str]:
-    """Return the words for an incident's kind, and its hue."""
+    """Return the display label for an incident's kind, and the name of the label's color."""
     return incident["kind"].replace("-", " "), "bad" if incident["kind"] in SEVERE else "warn"
 
 
@@ -42,7 +42,7 @@ def workers_of(event: Json) -> list[str]:
 
 @shared
 def views(job: JobView) -> list[View]:
-    """Return the views of all runs whose members are known, oldest first."""
+    """Return the membership views of all runs, oldest first. Views with unknown members are omitted."""
     found = [
         (e["at_s"], workers_of(e), e["attributes"].get("orch.cause"))
         for e in job.fetch("events", EventKind.VIEW.log_name)
@@ -54,7 +54,10 @@ def views(job: JobView) -> list[View]:
 
 
 def incident_of(job: JobView, event: Json) -> Json | None:
-    """Return the incident that an event belongs to. Events that came as telemetry name only their subjects."""
+    """Return the incident that an event belongs to.
+
+    An event received as telemetry names only the affected processes, not the incident.
+    """
     name, at_s, attributes = event["name"], event["at_s"], event["attributes"]
     if "orch.run" in attributes:
         return next((one for one in job.history["incidents"] if one["id"] == attributes.get("orch.incident")), None)
@@ -92,7 +95,7 @@ def silent_since(job: JobView) -> dict[str, float]:
 
 @shared
 def partitions(job: JobView) -> list[Json]:
-    """Return the network partitions, without the silence of processes that turned out to be dead."""
+    """Return the network partitions, excluding apparent partitions that were caused by a dead process."""
     losses = [one for one in job.history["incidents"] if one["kind"] in LOSSES and one["cause"] != "silence"]
 
     def explains(loss: Json, partition: Json) -> bool:

@@ -1,4 +1,4 @@
-"""The job as a card sees it, and the two reasons why a card may have nothing to show."""
+"""`JobView`, through which cards read a job's data, and the exceptions `Loading` and `Missing`."""
 
 import functools
 import math
@@ -97,7 +97,7 @@ class JobView:
 
     @property
     def curves(self) -> Mapping[str, Curve]:
-        """All that the script has logged, by name, with the arrays `step`, `time` and `value`."""
+        """The metrics that the training script has logged, by name. Each has the arrays `step`, `time` and `value`."""
         return cast("Mapping[str, Curve]", self.fetch("curves"))
 
     @property
@@ -140,7 +140,10 @@ class JobView:
         return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch("series", name, self._period_s)]
 
     def query(self, promql: str) -> list[Line]:
-        """Return the result of the query `promql`. Each line is named by the shortest label in which all differ."""
+        """Evaluate the PromQL query `promql`, and return one line per series.
+
+        The lines are named after the shortest label that distinguishes all of the series.
+        """
         found = self.fetch("query", promql, self._period_s)
         keys = sorted({key for one in found for key in one[0]}, key=lambda key: (len(key.removeprefix("orch_")), key))
         kinds = {key: len({labels.get(key) for labels, _, _ in found}) for key in keys}
@@ -159,7 +162,10 @@ class JobView:
 
 
 def shared(function: F) -> F:
-    """Make a function of a `JobView`, and of hashable arguments, compute its result once for all cards and viewers."""
+    """Decorate a function of a `JobView` so that all cards and viewers share its cached result.
+
+    The function's other arguments must be hashable.
+    """
 
     @functools.wraps(function)
     def cached(job: JobView, *arguments: Any) -> Any:
@@ -176,7 +182,10 @@ def current(job: JobView, metric: str) -> list[Line]:
 
 
 def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemetry of this period is stored.") -> str:
-    """Return why a card that needs telemetry is empty. `otherwise` applies to a running job that sends telemetry."""
+    """Return the message for a card that is empty for lack of telemetry.
+
+    If the job is running and sends telemetry, the message is `otherwise`.
+    """
     return {
         "off": "Not measured: the job was started without --dashboard.",
         "missing": "No telemetry of this run has reached the dashboard.",
@@ -184,12 +193,12 @@ def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemet
 
 
 def no_script_data_reason(job: JobView, what: str, otherwise: str) -> str:
-    """Return why a card about the script is empty. Under `orch torchrun` the script trains by itself."""
+    """Return the message for a card that has no data from the training script, as under `orch torchrun`."""
     return f"orch {job.status['mode']} does not see the script's {what}." if job.status.get("mode") else otherwise
 
 
 def no_workers_reason(job: JobView, otherwise: str = "The job has not reported any workers yet.") -> str:
-    """Return why a card about the present workers is empty."""
+    """Return the message for a card that has no current workers to show."""
     if job.is_over:
         return "The job is over: its workers have ended."
     return "Unknown, because no leader answers." if job.status.get("stale") else otherwise

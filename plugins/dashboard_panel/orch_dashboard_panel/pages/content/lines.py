@@ -34,14 +34,17 @@ class Lines:
     is_time: bool = True
 
     def bounds(self) -> tuple[float, float]:
-        """Return the range of the y axis, with room for the labels of flags."""
+        """Return the range of the y axis, with room for the labels of event markers."""
         values = np.concatenate([*(line.y for line in self.lines), [0.0] * self.from_zero])
         low, high = float(np.nanmin(values)), float(np.nanmax(values))
         room = high - low or abs(high) or 1.0
         return low if self.from_zero and low == 0 else low - 0.1 * room, high + room * (0.48 if self.flags else 0.12)
 
     def dots(self) -> list[tuple[float, float, str]]:
-        """Return the points without a neighbor, which a line does not show, and their colors."""
+        """Return the isolated points and their colors.
+
+        A line cannot show a single point, so these are drawn as dots.
+        """
         found = []
         for line in self.lines:
             known = np.concatenate(([False], np.isfinite(line.y), [False]))
@@ -54,7 +57,10 @@ class Lines:
 def over_time(
     job: JobView, lines: Iterable[Line], absent: str = "There are no values in this period.", **options: Any
 ) -> Lines:
-    """Return the chart of the viewer's period, with `options` of `Lines`. Raises Missing if it would be empty."""
+    """Return a line chart over the selected time range. Raises Missing if the chart would be empty.
+
+    `options` are passed to `Lines`.
+    """
     clipped = [line for one in lines if np.isfinite((line := _clipped(one, job.start_s)).y).any()]
     if not clipped:
         raise Missing(absent)
@@ -66,7 +72,7 @@ def over_time(
 
 
 def thinned(line: Line) -> Line:
-    """Return the highs and lows of a long line."""
+    """Downsample a line with many points, keeping its local minima and maxima."""
     y = drawable(line.y, is_log=False)
     kept = outline(y, np.arange(len(y)), POINTS_LIMIT)
     return replace(line, x=line.x[kept], y=y[kept])
@@ -75,7 +81,8 @@ def thinned(line: Line) -> Line:
 def _clipped(line: Line, start_s: float) -> Line:
     """Drop the points before `start_s`, and break the line with NaN at each gap.
 
-    A pause is a gap only if it is much longer than those beside it: slow steps and old, downsampled data have none.
+    A gap is an interval between two points that is much longer than the neighboring intervals. Slow steps and
+    downsampled data therefore cause no gaps.
     """
     x, y = np.asarray(line.x, float), np.asarray(line.y, float)
     x, y = x[x >= start_s], y[x >= start_s]
@@ -89,7 +96,7 @@ def _clipped(line: Line, start_s: float) -> Line:
 
 
 def merged(series: Iterable[Line], naming: Naming) -> list[Line]:
-    """Merge series with the same name, such as a slot's incarnations or the reports of successive leaders."""
+    """Merge series that have the same name, such as the series of a worker and of its replacements."""
     groups, found = defaultdict(list), []
     for line in series:
         groups[naming(line.labels)].append(line)
@@ -100,7 +107,10 @@ def merged(series: Iterable[Line], naming: Naming) -> list[Line]:
 
 
 def rate(counter: Line) -> Line:
-    """Return a counter's increase per second. The time of its initial 0 is a guess, so the first jump is left out."""
+    """Return a counter's increase per second.
+
+    The first increase is omitted, because the timestamp of the counter's initial 0 is only an estimate.
+    """
     rates = np.diff(counter.y) / np.diff(counter.x)
     kept = (counter.y[:-1] > 0) & (rates >= 0)
     return replace(counter, x=counter.x[1:][kept], y=rates[kept])
@@ -133,7 +143,10 @@ def _bucket_s(period_s: float, min_s: float) -> float:
 
 
 def bucketed(lines: Sequence[Line], min_s: float) -> tuple[Floats, Floats]:
-    """Return the times of the buckets that have values, and each line's mean in them, or NaN: (lines, buckets)."""
+    """Average each line over time buckets, and return the times of the nonempty buckets and the means.
+
+    The means have the shape (lines, buckets), with NaN where a line has no value.
+    """
     x, y = (np.concatenate([[], *(getattr(line, axis) for line in lines)]) for axis in "xy")
     owners, known = np.repeat(np.arange(len(lines)), [len(line.x) for line in lines]), np.isfinite(y)
     if not known.any():
@@ -172,7 +185,7 @@ def direction(labels: Mapping[str, str]) -> str:
 
 @shared
 def of_metric(job: JobView, metric: str, naming: Naming = process, factor: float = 1.0) -> Lines:
-    """Return the chart of a metric, or of its rate if it counts I/O. A large job's shows the metric's summary."""
+    """Return the chart of a metric, or of its rate for an I/O counter. For a large job, plot summary statistics."""
     series = job.metric(metric)
     if any("stat" in line.labels for line in series):
         shown = _summary(series, job.fetch("hosts")["highest"].get(metric))

@@ -45,7 +45,7 @@ def pixels(label: str) -> float:
 
 
 def placed(markers: Sequence[Marker], start_s: float, end_s: float, width: int) -> dict[Marker, tuple[int, str]]:
-    """Return the highest free row, and the alignment, of each label that fits into a chart of `width` pixels."""
+    """Lay out the marker labels in a chart of `width` pixels. Return the row and alignment of each label that fits."""
     taken: list[list[tuple[float, float]]] = [[] for _ in range(ROWS)]
     found = {}
     for marker in sorted(markers, key=lambda one: (one.rank, -one.at_s)):

@@ -12,7 +12,7 @@ LEGEND_LIMIT = 12
 
 
 class Html(str):
-    """Markup in which all text has been escaped. Any operation of `str` turns it into plain text again."""
+    """A string of safely escaped HTML. String operations return a plain `str`, which is escaped again when used."""
 
 
 class CaptionedHtml(NamedTuple):
@@ -29,7 +29,10 @@ def join(*parts: object) -> Html:
 
 
 def el(selector: str, *children: object, **attributes: object) -> Html:
-    """Return an element such as "td.dim". An underscore in the name of an attribute stands for a hyphen."""
+    """Build an HTML element from a tag and CSS class, such as "td.dim".
+
+    Underscores in attribute names become hyphens.
+    """
     name, opening = _opening(selector)
     for attribute, value in attributes.items():
         opening += f' {attribute.replace("_", "-")}="{escape(str(value))}"'
@@ -50,7 +53,7 @@ def table(heads: str, rows: Iterable[Html], absent: str = "") -> Html:
 
 
 def row(*cells: object, kind: str = "", **attributes: object) -> Html:
-    """Return a table's row of the class `kind`. A cell that is False is left out."""
+    """Return an HTML table row with the CSS class `kind`. Cells that are False are omitted."""
     kept = [cell for cell in cells if cell is not False]
     wrapped = [cell if isinstance(cell, Html) and cell.startswith("<td") else el("td", cell) for cell in kept]
     return el(f"tr.{kind}", *wrapped, **attributes)
@@ -95,7 +98,7 @@ def remedy(text: str | None) -> Html:
 
 
 def figure(label: str, amount: str, note: str, *, warns: bool = False, spark: str = "") -> Html:
-    """Return a key figure. In `amount`, a space separates the value from its unit."""
+    """Return the HTML for one headline statistic. In `amount`, a space separates the value from its unit."""
     value, _, unit = amount.partition(" ")
     selector = "div.figure" + ".drawn" * bool(spark) + ".warns" * bool(warns)
     return el(selector, el("label", label), bold(value), el("em", unit), el("p", note), spark)

@@ -69,7 +69,7 @@ def lanes(job: JobView) -> Bars:
 
 
 def _chosen(job: JobView, members: Sequence[Interval], cuts: Sequence[Interval]) -> tuple[list[str], str]:
-    """Choose the workers' rows. In a large job, only the slots that were away or cut off have one."""
+    """Select the workers to show in the timeline. A large job shows only slots that were empty or unreachable."""
     slots = {interval.row for interval in members}
     affected = [interval for interval in (*members, *cuts) if interval.state != "member" and interval.row in slots]
     ranked = [
@@ -81,7 +81,7 @@ def _chosen(job: JobView, members: Sequence[Interval], cuts: Sequence[Interval])
 
 
 def _members(job: JobView, run: Json) -> Iterator[Interval]:
-    """Yield a stay for each member of a run, and one for each period in which its slot was empty after a failure."""
+    """Yield the timeline intervals in which each worker was a member, or its slot was empty after a failure."""
     end_s = history.end_of(job, run)
     losses = [one for one in job.history["incidents"] if one["run"] == run["number"] and one["kind"] in history.LOSSES]
     lost = {who: one["at"] for one in losses for who in one["workers"]}
@@ -122,7 +122,10 @@ def _cuts(job: JobView) -> Iterator[Interval]:
 
 
 def _coordinators(job: JobView, run: Json) -> Iterator[Interval]:
-    """Yield the coordinators' stays. A busy process exports nothing, so one is away only after an incident."""
+    """Yield the timeline intervals of the coordinators.
+
+    A gap in telemetry counts as an absence only after an incident, because a busy process also exports nothing.
+    """
     end_s = history.end_of(job, run)
     present = () if job.is_over or run["ended_at"] else job.status.get("coordinators") or ()
     unreachable = {one["id"] for one in present if one["role"] == "unreachable"}
@@ -152,6 +155,6 @@ def _by_coordinator(job: JobView, metric: str) -> dict[str, Line]:
 
 
 def _stretches(times: Floats, keys: Floats) -> list[tuple[float, float, float]]:
-    """Return the first time, the last time and the key of each stretch of equal `keys`."""
+    """Return the start time, end time and key of each sequence of consecutive equal `keys`."""
     first, last = np.diff(keys, prepend=np.nan) != 0, np.diff(keys, append=np.nan) != 0
     return [*zip(times[first].tolist(), times[last].tolist(), keys[first].tolist(), strict=True)]

@@ -39,7 +39,7 @@ ANSWERS: Final = {True: colored("yes", "ok"), False: colored("no", "bad"), None:
 
 @shared
 def shown_workers(job: JobView) -> list[Json]:
-    """Return the present workers; in a large job those of the chosen host."""
+    """Return the current workers to list in the table. For a large job, return only the selected host's workers."""
     found, host = [] if job.is_over else job.status.get("workers") or [], job.is_large and _chosen_host(job)
     return [one for one in found if one["host"] == host] if job.is_large else found
 
@@ -90,7 +90,7 @@ def coordinators(job: JobView) -> Html:
 
 
 def _lag(job: JobView, name: str) -> float | None:
-    """Return how many log entries a coordinator lacked at its latest report. The leader reports at other times."""
+    """Return how many log entries a coordinator was behind the leader at the time of its latest report."""
     commits = {line.label: line for line in lines.merged(job.metric("orch.raft.commit.index"), lines.process)}
     leader, own = commits.get(job.status.get("leader", "")), commits.get(name)
     if leader is None or own is None or leader.x[0] > own.x[-1]:
@@ -145,7 +145,7 @@ def hosts(job: JobView) -> CaptionedHtml | None:
 
 
 def _chosen_host(job: JobView) -> str:
-    """Return the host in the page's address, or else the one with the most urgent problem."""
+    """Return the host named in the page's URL. The default is the host with the most urgent problem."""
     return job.choice or next((str(host["name"]) for host in job.fetch("hosts")["hosts"]), "")
 
 

@@ -20,7 +20,9 @@ NO_STEP: Final = "No step has been reported recently."
 
 
 class Steps:
-    """Phases, as `Store.phase_columns` returns them, summed into arrays of shape (steps, workers).
+    """The durations of the phases of training steps, as arrays of shape (steps, workers).
+
+    The input comes from `Store.phase_columns`.
 
     The arrays have NaN where a worker has not reported a step.
     """
@@ -57,7 +59,7 @@ def newest(job: JobView) -> Steps:
 
 
 def slowest(job: JobView, workers: Iterable[str]) -> tuple[list[str], str]:
-    """Return the slots of at most ROWS_LIMIT of `workers`, and a remark if those are not all of the job's."""
+    """Return the slots of the slowest `workers`, at most ROWS_LIMIT, and a caption if any workers are omitted."""
     rows = sorted({*map(slot, workers)}, key=natural)
     if len(rows) <= ROWS_LIMIT:
         return rows, f"a sample of {len(rows)} workers" if job.is_large else ""

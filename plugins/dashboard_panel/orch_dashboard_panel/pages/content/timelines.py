@@ -42,7 +42,7 @@ class Bars:
 
     @classmethod
     def of(cls, rows: Sequence[str], start: float, end: float, bars: Sequence[Any], **options: Any) -> "Bars":
-        """Return the chart of at least one bar, each a tuple of its row's name, left, right, color and label."""
+        """Build a chart from one or more bars, each given as (row name, left, right, color, label)."""
         names, left, right, colors, labels = zip(*bars, strict=True)
         row = np.array([*map({name: i for i, name in enumerate(rows)}.get, names)])
         return cls(rows, start, end, row, np.array(left), np.array(right), packed(colors), [*labels], **options)
@@ -53,7 +53,7 @@ def reporter(span: Span) -> str:
 
 
 def timeline(job: JobView, phases: Any, spans: Sequence[Span], start_s: float, end_s: float, absent: str) -> Bars:
-    """Return the chart of `phases`, as `Store.phase_columns` returns them, and of the recoveries among `spans`."""
+    """Return a timeline chart of the step `phases` from `Store.phase_columns` and of the recoveries in `spans`."""
     columns, names = phases
     columns = columns[:, (columns[1] >= start_s) & (columns[0] <= end_s)]
     rows, note = slowest(job, (names[code] for code in np.unique(columns[3])))

@@ -1,4 +1,4 @@
-"""The charts of the viewer's period for the throughput, and for any value that the script logs."""
+"""Charts of the training throughput and of the script's logged values over the selected time range."""
 
 from dataclasses import replace
 
@@ -36,13 +36,13 @@ def throughput(job: JobView) -> Lines:
 
 
 def logged_names(job: JobView) -> list[str]:
-    """Return the names of all that the script logs, those without a card of their own first."""
+    """Return the names of all logged metrics. Metrics that have no dedicated card come first."""
     return sorted({*job.curves, *reported(job)}, key=lambda name: (not all(order(name)[:2]), order(name)))
 
 
 @shared
 def logged(job: JobView, name: str, by_step: bool) -> Lines:
-    """Return the chart of a logged value. By time, telemetry continues the recorded curve up to the present."""
+    """Return the chart of a logged metric. On a time axis, newer points from telemetry extend the recorded curve."""
     curve, live = job.curves.get(name), reported(job).get(name)
     x, y = (np.empty(0), np.empty(0)) if curve is None else (curve.time, curve.value)
     if by_step and curve is not None:
@@ -60,7 +60,7 @@ def logged(job: JobView, name: str, by_step: bool) -> Lines:
 
 @shared
 def reported(job: JobView) -> dict[str, Line]:
-    """Return the logged values that telemetry has brought in the viewer's period, by name."""
+    """Return the logged metrics that were received as telemetry in the selected time range, by name."""
     series = [*job.metric("orch.train.loss"), *job.metric("orch.train.logged")]
     found = {line.label: line for line in lines.merged(series, lambda labels: labels.get("orch_name", "loss"))}
     return found | {EVALUATED + line.label: line for line in _evaluations(job)}
@@ -68,7 +68,10 @@ def reported(job: JobView) -> dict[str, Line]:
 
 @shared
 def _evaluations(job: JobView) -> list[Line]:
-    """Return the evaluations. A result is exported until there is a newer one, so only changes and the end count."""
+    """Return the evaluation results from telemetry, without repetitions.
+
+    Telemetry repeats a result until the next evaluation, so only changed values and the last point are kept.
+    """
     found = []
     for line in lines.merged(job.metric("orch.train.evaluated"), lambda labels: labels.get("orch_name", "")):
         kept = np.append(True, line.y[1:] != line.y[:-1])

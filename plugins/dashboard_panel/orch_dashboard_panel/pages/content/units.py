@@ -46,7 +46,7 @@ def moment(at_s: float, zone: tzinfo) -> str:
 
 
 def when(at_s: float | None, now: datetime) -> str:
-    """Return the time of day in the zone of `now`, after the month and day unless those are the same as now."""
+    """Format a timestamp in the time zone of `now`. Include the month and day if they differ from those of `now`."""
     if not at_s:
         return DASH
     at = datetime.fromtimestamp(at_s, now.tzinfo)
@@ -62,7 +62,7 @@ def listed(names: Sequence[object], limit: int = 6) -> str:
 
 
 def slot(worker: str) -> str:
-    """Return "w2" for "w2.3"."""
+    """Return the slot name of a worker id, for example "w2" for "w2.3"."""
     return worker.partition(".")[0]
 
 
