@@ -245,7 +245,7 @@ def _has_view_propagated(status: Mapping[str, Any], now_s: float) -> bool:
 
 
 def _endpoints(event: Event) -> tuple[str, ...]:
-    """Return the endpoints (slots or coordinators) of a partition event.
+    """Return the worker slots or coordinators that a network partition event names as disconnected.
 
     An event without endpoints comes from an agent that has lost contact with the leader, so the agent is returned.
     """

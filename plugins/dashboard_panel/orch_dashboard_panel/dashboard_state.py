@@ -153,7 +153,7 @@ class DashboardState:
 
     @property
     def insights(self) -> list[Insight]:
-        """The current insights. They are computed only when somebody asks, and at most every INSIGHTS_S seconds."""
+        """The current advice about the job, computed on demand and cached for INSIGHTS_S seconds."""
         if self._insights is None:
             self._insights = compute(InsightQueries(self.store, self.now_s, self.job.resumed_s, self.job.spec))
             self.dismissed &= {insight.id for insight in self._insights}
@@ -179,7 +179,7 @@ class DashboardState:
         return "missing" if self.job.spec.get("telemetry") else "off"
 
     async def run(self) -> None:
-        """Call :meth:`tick` every TICK_S seconds until cancelled."""
+        """Run the periodic work, such as evaluating alerts and saving history, every TICK_S seconds until cancelled."""
         while True:
             began = time.monotonic()
             try:
@@ -273,7 +273,7 @@ class DashboardState:
             self._copied = text
 
     def _record_transition(self, transition: Transition) -> None:
-        """Record an alert's transition as an event, which the page shows, and in the log."""
+        """Log that an alert has fired or resolved, and store an event for the page to show."""
         alert, is_firing = transition.alert, transition.state is State.FIRING
         severity = {"critical": "error", "warning": "warning"}.get(alert.severity, "info") if is_firing else "info"
         attributes: dict[str, Value] = {**alert.labels, "value": alert.value}
@@ -378,7 +378,7 @@ class DashboardState:
                 self.feed.send(topic, partial(self._new_points, topic))
 
     def _send_phases(self) -> None:
-        """Send viewers the phases received since the last tick, in columnar form because this is the largest frame."""
+        """Send browsers the newly received timings of step phases, as one list per field to keep the message small."""
         new = [self._new_phases.popleft() for _ in range(len(self._new_phases))]
         if new:
             names = ("start_s", "end_s", "step", "worker", "name")

@@ -1,4 +1,4 @@
-"""Query helpers for insights, which evaluate PromQL at one point in time and return plain numbers."""
+"""Helpers that evaluate PromQL at one point in time and return plain numbers, for computing advice about a job."""
 
 import functools
 from collections.abc import Callable, Mapping
@@ -83,7 +83,7 @@ class InsightQueries:
 
     @functools.cached_property
     def pass_s(self) -> float:
-        """The median time that the workers need for one shard, or infinity if unknown."""
+        """The median time in seconds to compute one shard of a step's batch, or infinity if unknown."""
         return float(np.median([*self.by(WORKER, "orch_pass_duration_seconds").values()] or [np.inf]))
 
     def phase_shares(self) -> dict[str, float]:

@@ -266,8 +266,8 @@ def slow_commit(figures: InsightQueries) -> Iterator[Insight]:
 def fragile_quorum(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if the number of coordinators is even or less than three.
 
-    Every coordinator that reported in the last ten minutes counts, even if it is silent at the moment. If
-    coordinators move, orch chooses their number.
+    The number includes every coordinator that reported in the last ten minutes. A job whose coordinators can move
+    between hosts gets no advice, because orch chooses their number.
     """
     if figures.value("last_over_time(orch_coordinators_move[10m])"):
         return
@@ -564,7 +564,7 @@ def slow_recovery(figures: InsightQueries) -> Iterator[Insight]:
 
 
 def _recoveries(figures: InsightQueries, last_s: float) -> list[list[float]]:
-    """Return, for each recovery of the last `last_s` seconds, its durations on the workers that have reported it."""
+    """Return the durations that the workers reported for each failure recovery in the last `last_s` seconds."""
     durations: defaultdict[str, list[float]] = defaultdict(list)
     for span in figures.spans(last_s, "recovery"):
         durations[span.trace].append(span.end_s - span.start_s)

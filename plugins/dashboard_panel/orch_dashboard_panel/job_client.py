@@ -93,7 +93,7 @@ class Job:
     def _is_confirmed(self) -> bool:
         """Whether the status comes from a coordinator or includes a recorded job failure.
 
-        A stand-in dashboard ignores a failure of its agent, because the job may still be running.
+        A replacement dashboard on a worker's host ignores its agent's failure, because the job may still be running.
         """
         failure = self.status.get("failure")
         return bool(self.status.get("by") or (failure and not (self.stands_in and failure.get("worker") == "agent")))
@@ -139,7 +139,8 @@ class Job:
     async def refresh_final_status(self, *, may_run_status: bool) -> None:
         """Update `status` if the job has just ended, because the dashboard is often closed before `watch` notices.
 
-        A killed agent leaves no summary. That case takes a run of `orch status`, which `may_run_status` allows.
+        The result comes from the job's summary file, which is missing if the agent was killed. `may_run_status` allows
+        running `orch status` in that case.
         """
         if self.is_over:
             return
@@ -219,7 +220,7 @@ def name_digest(name: str) -> str:
 
 
 def _host(described: Mapping[str, Any], *, moves: bool) -> str:
-    """Return the address of the host that ran `orch run --on`, or "" if that host cannot reach the coordinators."""
+    """Return the address of the host that submitted the job, or "" if that host cannot reach the coordinators."""
     host, port = split(str(described["coordinators"][0]["address"]))
     try:
         return own_address(host, port) if moves else host

@@ -80,7 +80,7 @@ def _is_own(connection: socket.socket) -> bool:
 
 
 def _address(port: int) -> str:
-    """Return the name of an abstract socket. Like the port, it belongs to the network namespace and leaves no file."""
+    """Return the abstract Unix socket address through which a new dashboard asks an old one to free `port`."""
     return f"\0orch-dashboard-{os.getuid()}-{port}"
 
 

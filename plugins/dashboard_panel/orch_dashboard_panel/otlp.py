@@ -399,7 +399,7 @@ def _bound(index: int) -> str:
 
 
 def _new_buckets(before: Iterable[int], now: Iterable[int]) -> Iterator[tuple[int, bool]]:
-    """Yield (index, is_below) for each bucket by which the index range of `now` extends the range of `before`."""
+    """Yield (index, is_below) for each bucket that a histogram has gained below or above its previous range."""
     known, wanted = sorted(before), sorted(now)
     if not wanted:
         return

@@ -40,14 +40,14 @@ logger = logging.getLogger(__name__)
 
 
 async def serve(board: DashboardState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Respond to the requests of one connection."""
+    """Read a JSON list of data requests from the Panel server, and reply with a pickled list of the results."""
     with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):  # the pages' process has ended
         writer.write(pickle.dumps([await result(board, *request) for request in json.loads(await reader.read())]))
         await writer.drain()
 
 
 async def result(board: DashboardState, kind: str, *arguments: Any) -> Any:
-    """Return the result of one request, or a ValueError with the reason why there is none."""
+    """Return the job data that a page requests by `kind`, such as "series". On failure, return a ValueError."""
     try:
         found = KINDS[kind](board, *arguments)
         return await found if inspect.isawaitable(found) else found

@@ -42,7 +42,7 @@ class Signal:
 
     @classmethod
     def of(cls, name: str, module: ModuleType, rejected: str) -> "Signal":
-        """Describe the signal whose service is defined in the generated `module`."""
+        """Build a `Signal` from the generated protobuf `module` of an OTLP export service."""
         [service] = module.DESCRIPTOR.services_by_name.values()
         export = service.methods_by_name["Export"]
         request, response = getattr(module, export.input_type.name), getattr(module, export.output_type.name)

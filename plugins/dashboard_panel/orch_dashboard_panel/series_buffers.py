@@ -148,9 +148,9 @@ class Ring:
             self.newest_s, self.newest = float(rows[TIME, -1]), float(rows[LAST, -1])
 
     def seal(self, tier: Tier, start_s: float, end_s: float) -> None:
-        """Downsample the raw points in [start_s, end_s) into windows of `tier`.
+        """Downsample the raw points in [start_s, end_s) to the resolution `tier`.
 
-        Both bounds are multiples of its width.
+        Both bounds must be multiples of `tier.width_s`.
         """
         self._flush()
         raw = self._raw.between(start_s, np.nextafter(end_s, -np.inf))

@@ -133,7 +133,10 @@ async def serve_board(
     started: PagesProcess | None = None,
     orphaned: asyncio.Event | None = None,
 ) -> None:
-    """Serve the loaded dashboard state `board`, and then close it. See :func:`serve` for the other arguments."""
+    """Run the web server and telemetry receivers for `board`, and close `board` at shutdown.
+
+    The other arguments are the same as for :func:`serve`.
+    """
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
     app = create_app(board)
@@ -185,7 +188,7 @@ async def serve_board(
 async def _show_result(
     board: DashboardState, pages: PagesProxy, addresses: Addresses, recording: contextlib.AsyncExitStack
 ) -> None:
-    """End the `recording` of telemetry, and keep serving the job's final state to the open tabs."""
+    """Stop recording telemetry by closing `recording`, and keep serving the job's final state to open tabs."""
     job, tasks, unsure_until = board.job, list[asyncio.Task[None]](), time.monotonic() + UNSURE_S
 
     def is_current() -> bool:
@@ -238,7 +241,7 @@ class _Web(uvicorn.Server):
 def existing(folder: Path) -> Addresses | None:
     """Return the addresses of the running dashboard of the job in `folder`, or None if none runs or is ready yet.
 
-    A dashboard whose parent has died is about to end or is lingering, so this function ends it and waits for that.
+    If the dashboard's parent process has exited, stop the dashboard and wait for it to exit.
     """
     waiting = Retrying(
         retry=retry_if_result(lambda found: found is not None and _is_orphan(found)),

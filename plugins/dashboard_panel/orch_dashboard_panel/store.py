@@ -383,7 +383,10 @@ def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool)
 
 
 def _chunks(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterable[Chunk]:
-    """Yield the on-disk chunks that have points in [start_s, end_s), each from its own start up to at most `end_s`."""
+    """Split one resolution of `series` into chunks for saving, and yield those with points in [start_s, end_s).
+
+    A chunk includes its points before `start_s`, but none from `end_s` on.
+    """
     new = series.ring.rows(tier, start_s, end_s)
     if not new.shape[1]:
         return
@@ -396,5 +399,5 @@ def _chunks(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterabl
 
 
 def _next_seal_start(tier: Tier, newest_s: float) -> float:
-    """Return the time at which a tier's unsaved data begins, given that its last saved point is at `newest_s`."""
+    """Return the time at which unsaved data begins at the resolution `tier`, if the data is saved to `newest_s`."""
     return float(np.nextafter(newest_s, np.inf)) if tier is RAW else (newest_s // tier.width_s + 1) * tier.width_s

@@ -90,7 +90,7 @@ async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
 
 
 async def _release_memory_of_visits(server: Any) -> None:
-    """Return memory to the system whenever a session has ended."""
+    """Return freed memory to the operating system whenever a browser session has ended."""
     before = set[str]()
     while True:
         await asyncio.sleep(CHECK_MS / 1000)

@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 
 class App:
-    """The dashboard in one browser tab. `snapshot` has the jobs that its Runs page may show."""
+    """The dashboard in one browser tab. `snapshot` is the cache of jobs that the tab's Runs page may show."""
 
     def __init__(self, reader: Reader, snapshot: Snapshot, job: str, *, is_owner: bool) -> None:
         self._reader, self._job = reader, job

@@ -39,7 +39,7 @@ def controls(*widgets: Any) -> pn.Row:
 
 
 def set_options(select: pn.widgets.Select, options: list[str], default: int = 0) -> None:
-    """Change the options of a widget, and keep the viewer's choice if possible, or else choose the index `default`."""
+    """Set a dropdown's options. If the selected value is no longer offered, select `options[default]`."""
     if options != select.options:
         select.param.update(
             options=options, value=select.value if select.value in options else (options or [None])[default]

@@ -42,7 +42,7 @@ class _ChartCard(Card):
         self._layers: dict[str, tuple[models.ColumnDataSource, bytes]] = {}  # each with its data, for comparison
 
     def _frame(self, chart: Lines | Bars, colors: dict[str, str]) -> None:
-        """Show the heading, the plot and its x axis."""
+        """Create the plot if necessary, and update the card's heading and the x axis to match `chart`."""
         if self._plot is None:
             self._plot = self._new_plot()
             self._set_body(pn.pane.Bokeh(self._plot, margin=0, sizing_mode="stretch_width"))
@@ -75,7 +75,10 @@ class _ChartCard(Card):
         return plot
 
     def _layer(self, name: str, glyphs: Callable[[], Sequence[Any]], *tooltips: str, **columns: Any) -> None:
-        """Draw `columns` with `glyphs`, of which the first has the `tooltips`. Unchanged data is not sent again."""
+        """Create or update the plot layer `name`, which draws the data in `columns` with Bokeh `glyphs`.
+
+        Only the first glyph shows the `tooltips`. Unchanged data is not sent to the browser again.
+        """
         source, before = self._layers.get(name, (None, b""))
         if (data := pickle.dumps(columns)) == before or (source is None and not any(map(len, columns.values()))):
             return

@@ -83,7 +83,7 @@ def result(job: JobView, query: str) -> Lines:
 
 
 def exports(query: str) -> Html:
-    """Return the download links for `query`. An export accepts only a selector, so the query's first one is used."""
+    """Return download links for the first PromQL selector in `query`, because an export accepts only a selector."""
     match = urlencode({"match": found[0] if (found := SELECTOR.search(query)) else query})
     paths = {"JSON": f"export?format=json&{match}", "CSV": f"export?format=csv&bom=true&{match}"}
     paths |= {"Steps as CSV": "steps?bom=true", "Everything as JSON": "export?format=json"}

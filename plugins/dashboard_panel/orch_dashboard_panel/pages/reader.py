@@ -52,7 +52,7 @@ class Reader:
         return self._has_result
 
     async def run(self) -> None:
-        """Fetch results and call the listeners, until cancelled."""
+        """Poll the dashboard for the data that cards have requested, and notify the listeners, until cancelled."""
         due_at = 0.0
         async with asyncio.TaskGroup() as tasks:
             while True:

@@ -1,4 +1,4 @@
-"""A subset of PromQL, evaluated over the dashboard's store on a grid of times.
+"""A subset of PromQL, evaluated over the dashboard's stored metrics at many timestamps at once.
 
 Supported: selectors with ``= != =~ !~``, ranges and ``offset``; arithmetic; comparisons with ``bool``; ``and``, ``or``
 and ``unless``; ``on``, ``ignoring``, ``group_left`` and ``group_right``; aggregations with ``by`` and ``without``; and

@@ -1,4 +1,4 @@
-"""Evaluation of a PromQL expression over the store, vectorized over all times of a grid.
+"""Evaluation of a PromQL expression over the stored metrics, vectorized over an array of timestamps (the grid).
 
 An instant vector is represented as a matrix with a row per series and a column per time. Separate flags mark where a
 value is present, because NaN is a valid value (``x != x`` finds a NaN loss). An instant query is a grid of one time.
@@ -384,7 +384,7 @@ def _presence(rows: Iterable[Row], matching: Matching) -> dict[Labels, Flags]:
 
 
 def _match_vectors(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
-    """Apply a binary operator to two vectors, pairing each row with the row of the "one" side that has the same key."""
+    """Apply a binary operator to two PromQL vectors, pairing their series by the labels used for matching."""
     swapped = node.matching.many == "right"
     many, one = (right, left) if swapped else (left, right)
     partners = _merge_by_key(node, one)

@@ -20,7 +20,7 @@ EXTRAPOLATION_THRESHOLD = 1.1  # extrapolate to a window's edge if it is within 
 
 @dataclass(frozen=True, slots=True)
 class Windows:
-    """The points of one series with a range selector's windows: one `begin:end` index pair per time of the grid."""
+    """The points of one series, with the slice `begin:end` that a range such as `[5m]` selects at each query time."""
 
     times: Floats
     values: Floats

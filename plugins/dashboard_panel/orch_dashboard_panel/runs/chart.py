@@ -35,13 +35,16 @@ COLUMNS: Final = {
 
 
 def smoothing_slider(value: float = SMOOTHING) -> pn.widgets.FloatSlider:
-    """Return the widget whose value is the `smoothing` of :meth:`Chart.show`."""
+    """Return the slider that sets how strongly a chart smooths its training curves."""
     look = style.widget(width=150)
     return pn.widgets.FloatSlider(label="Smoothing", end=MAX_SMOOTHING, step=0.01, value=value, **look)
 
 
 class Chart:
-    """A chart with the x axis `axis`, which :meth:`show` fills. `name` identifies its models in the browser."""
+    """A zoomable chart of training curves, drawn by :meth:`show`.
+
+    `axis` is the kind of x axis, and `name` identifies the chart's Bokeh models in the browser.
+    """
 
     def __init__(self, name: str, axis: str, *, is_log: bool, height: int = 270) -> None:
         self.axis, self.is_log = axis, is_log

@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 
 
 def with_tab() -> list[str]:
-    """Import the panel plugins, whose modules may ask for Panel extensions, and return those that add a tab."""
+    """Import the panel plugins, and return those that add a tab. Importing a plugin may load Panel extensions."""
     names = [*dict.fromkeys(plugin.name for plugin in plugins.installed().available() if plugin.kind == KIND)]
     for name in names.copy():
         try:

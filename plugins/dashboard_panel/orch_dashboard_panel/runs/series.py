@@ -39,7 +39,7 @@ class Trace:
     marks: Sequence[TraceMark] = ()
 
     def window(self, smoothing: float) -> int:
-        """Return the odd size of the smoothing window: 1 for `smoothing` 0, up to a fifth of the points for 1."""
+        """Return the odd number of points to average, from one at `smoothing` 0 to a fifth of the curve at 1."""
         return 1 if self.is_evaluation else int(max(1, len(self.y) / 5) ** smoothing) // 2 * 2 + 1
 
 

@@ -59,7 +59,7 @@ def card() -> dict[str, Any]:
 
 
 def widget(**arguments: Any) -> dict[str, Any]:
-    """Return `arguments` for a Panel widget, with the page's style sheet."""
+    """Return the keyword `arguments` for a Panel widget, adding the page's style sheet and no margin as defaults."""
     return {"stylesheets": [WIDGETS], "margin": 0, **arguments}
 
 

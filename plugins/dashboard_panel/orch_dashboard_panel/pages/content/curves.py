@@ -44,7 +44,7 @@ def loss(job: JobView) -> Traces:
 
 @shared
 def evaluated(job: JobView) -> Traces | None:
-    """Return the results of evaluations other than losses, or None if there are none."""
+    """Return the chart lines of evaluation metrics other than losses, or None if there are none."""
     shown = _evaluations(job, of_losses=False)
     return Traces(_points(job)[0], shown) if shown else None
 

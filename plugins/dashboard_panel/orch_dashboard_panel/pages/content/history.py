@@ -1,4 +1,4 @@
-"""Queries of the job's history. They use the fields of events and incidents, never their text."""
+"""Functions that look up runs, incidents and membership changes in the job's history, without parsing messages."""
 
 import math
 from typing import Final, NamedTuple

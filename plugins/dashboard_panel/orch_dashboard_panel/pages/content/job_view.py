@@ -130,7 +130,7 @@ class JobView:
 
     @property
     def progress(self) -> Json:
-        """The field `progress` of the status, whose `state` shows whether training advances."""
+        """The `progress` field of `orch status --json`. Its `state` shows whether training is advancing."""
         return self.status.get("progress") or {"state": None}
 
     def metric(self, name: str) -> list[Line]:
@@ -155,7 +155,10 @@ class JobView:
         return [Line(name(labels) or labels["__name__"] or "value", x, y, labels=labels) for labels, x, y in found]
 
     def fetch(self, *request: Any) -> Any:
-        """Return the result of an internal `request` for data. The requests are not part of the public API."""
+        """Look up job data for a built-in card. Raises Missing if the dashboard reports an error.
+
+        `request` is a kind of data, such as "series", followed by its arguments. The kinds are not a public API.
+        """
         if isinstance(result := self._results(request), Exception):
             raise Missing(str(result))
         return result

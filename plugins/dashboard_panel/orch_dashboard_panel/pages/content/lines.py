@@ -21,7 +21,7 @@ Naming = Callable[[Mapping[str, str]], str]  # from the labels of a series to th
 
 @dataclass(frozen=True, slots=True)
 class Lines:
-    """A line chart from `start` to `end`, which has at least one finite value."""
+    """The data of a line chart whose x axis runs from `start` to `end`. At least one value is finite."""
 
     lines: Sequence[Line]
     start: float
@@ -119,7 +119,7 @@ def rate(counter: Line) -> Line:
 def total_rate(counters: Sequence[Line], min_s: float) -> Line:
     """Return the increase per second of the sum of `counters`, which report at different times.
 
-    A sum of their mean rates would count a dead worker beside those that have taken over its samples.
+    Adding their mean rates would overestimate throughput when other workers take over a dead worker's samples.
     """
     if not (counters := [replace(c, x=c.x[c.y > 0], y=c.y[c.y > 0]) for c in counters if (c.y > 0).sum() > 1]):
         return Line("", np.empty(0), np.empty(0))
@@ -138,7 +138,10 @@ def total_rate(counters: Sequence[Line], min_s: float) -> Line:
 
 
 def _bucket_s(period_s: float, min_s: float) -> float:
-    """Return the width of buckets as a power of two, so that they stay the same while the period grows."""
+    """Return the width in seconds of the time buckets over which a chart averages, at least `min_s`.
+
+    Rounding up to a power of two keeps the buckets stable while the chart's period grows.
+    """
     return max(min_s, float(2 ** np.ceil(np.log2(max(1, period_s) / BUCKETS))))
 
 

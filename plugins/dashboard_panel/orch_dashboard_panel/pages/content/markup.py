@@ -46,7 +46,10 @@ def _opening(selector: str) -> tuple[str, str]:
 
 
 def table(heads: str, rows: Iterable[Html], absent: str = "") -> Html:
-    """Return a table whose `heads` are separated by "|". Raises Missing with the reason `absent` if it has no row."""
+    """Return an HTML table. `heads` holds the column titles, separated by "|".
+
+    Raises Missing with the message `absent` if that message is set and there are no rows.
+    """
     if not (body := join(*rows)) and absent:
         raise Missing(absent)
     return el("table", el("thead", el("tr", *(el("th", head) for head in heads.split("|")))), el("tbody", body))
@@ -80,7 +83,7 @@ def legend(entries: Sequence[tuple[str, str]]) -> Html:
 
 
 def shares(parts: Iterable[tuple[str, str, float]]) -> Html:
-    """Return a bar that is divided into parts, each with its label, color and share."""
+    """Return the HTML of a stacked bar, given each segment's label, color and fraction of the total."""
     return el("span.share", *(el("i", style=f"--c:{c};flex:{100 * x:.1f}", title=label) for label, c, x in parts if x))
 
 

@@ -1,4 +1,4 @@
-"""The connectivity matrix, with a cell per direction, and the list of current and past network partitions."""
+"""The cards that show which of the job's processes can reach each other, and current and past network partitions."""
 
 from collections import Counter
 from typing import Final

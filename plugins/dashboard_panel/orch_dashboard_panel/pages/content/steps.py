@@ -1,4 +1,4 @@
-"""The timings of the newest steps, by worker and phase, and the cards that average them."""
+"""The timings of the newest training steps by worker and phase, and the cards that show their averages."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The charts of steps that have a row of bars for each worker: the timeline, the heat map and the shares of phases."""
+"""Charts of step timings with one row per worker: a timeline, a heat map and the share of time in each phase."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -24,7 +24,10 @@ HEAT_LEGEND: Final = [(f"{x}{' and more' * (x == 1.4)}", f"#{heat([x])[0]:08x}")
 
 @dataclass(frozen=True, slots=True)
 class Bars:
-    """A chart of bars in named `rows`, from `start` to `end`. The fields from `row` to `label` have a value per bar."""
+    """The data of a horizontal bar chart whose x axis runs from `start` to `end`.
+
+    `rows` holds the row names. `row`, `left`, `right`, `color` and `label` each have one entry per bar.
+    """
 
     rows: Sequence[str]
     start: float
