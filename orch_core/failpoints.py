@@ -7,7 +7,7 @@ process reads one variable at startup and passes it to :func:`arm`::
 
 `step` is a number or ``*``; at a replica's failpoints it counts how often the process has passed the point. `action` is
 ``kill`` (SIGKILL), ``stop`` (SIGSTOP), ``raise``, ``exit:CODE`` or ``sleep:MILLISECONDS``. `who` selects processes by
-id: ``@w1`` matches every incarnation of slot w1, and ``@w1.1`` only the first. Each entry fires once per process.
+id: ``@w1`` matches every process in slot w1, and ``@w1.1`` only the first. Each entry fires once per process.
 """
 
 import os
@@ -40,7 +40,7 @@ POINTS: Mapping[str, str] = {
 
 
 class FailpointRaised(OrchError):
-    """The exception raised by a failpoint whose action is ``raise``."""
+    """The exception that a test injects into a process with the action ``raise`` in ORCH_FAILPOINTS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,7 @@ def reach(point: str, step: int = -1) -> None:
 
 
 def arm(spec: str, who: str = "") -> None:
-    """Replace this process's failpoints with the entries of `spec` that match its id, `who`.
+    """Set the failures to inject into this process: the entries of `spec` that match the process's name, `who`.
 
     `spec` has the format of ORCH_FAILPOINTS. Raises ConfigurationError if it is invalid.
     """
@@ -86,7 +86,7 @@ def arm(spec: str, who: str = "") -> None:
 
 
 def disarm() -> None:
-    """Remove all failpoints of this process."""
+    """Cancel all failures that a test has scheduled for this process."""
     arm("")
 
 

@@ -39,7 +39,7 @@ def name(attribute: str) -> Any:
 
 
 def install() -> None:
-    """Make the forwarded modules importable. Python asks the finder only for modules that it cannot find otherwise."""
+    """Add the import hook that makes modules of orch's other packages importable as submodules of `orch_core`."""
     sys.meta_path.append(_Finder())
 
 
@@ -52,7 +52,7 @@ class _Finder:
         return _import(LEGACY).find_spec(fullname) if fullname.startswith("orch_core.") else None
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python create a placeholder, which :meth:`exec_module` replaces."""
+        """Return None, so that Python creates an empty module, which :meth:`exec_module` replaces with the real one."""
 
     def exec_module(self, placeholder: ModuleType) -> None:
         sys.modules[placeholder.__name__] = _import(FORWARDED[placeholder.__name__])

@@ -40,7 +40,7 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 @hookspec(firstresult=True)
 def orch_make_consensus(spec: ReplicaSpec, options: Mapping[str, OptionValue]) -> Consensus | None:
-    """Create one replica of a consensus backend (group ``orch.consensus``, `--consensus NAME`).
+    """Create one coordinator's replica of the job's shared state (group ``orch.consensus``, `--consensus NAME`).
 
     Called once per coordinator process, and by `orch run --on` to inspect a replica that it never starts. Open
     connections and files in ``start()``, not here.
@@ -56,7 +56,7 @@ def orch_make_consensus(spec: ReplicaSpec, options: Mapping[str, OptionValue]) -
 
 @hookspec(firstresult=True)
 def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | None:
-    """Create a gradient sync strategy (group ``orch.sync``, `--sync NAME`).
+    """Create the strategy that combines the workers' gradients in each step (group ``orch.sync``, `--sync NAME`).
 
     Called once in each worker before its first step. The process from which workers are forked also calls the hook to
     preload the plugin's imports, and discards the result.
@@ -81,7 +81,7 @@ def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | No
 
 @hookspec(firstresult=True)
 def orch_make_guard(options: Mapping[str, OptionValue]) -> Guard | None:
-    """Create the guard that judges each training step (group ``orch.guard``, `--guard NAME`).
+    """Create the guard, which checks each step for faults such as a NaN loss (group ``orch.guard``, `--guard NAME`).
 
     Called once per worker process, before its first step. `orch run` also calls it to check the options, and discards
     the result.
@@ -110,7 +110,7 @@ def orch_make_observer(options: Mapping[str, OptionValue]) -> Observer | None:
 
 @hookspec(firstresult=True)
 def orch_make_checkpoint_store(url: str) -> CheckpointStore | None:
-    """Open a checkpoint store (group ``orch.checkpoint``).
+    """Open the storage for checkpoints at `url`, such as a folder or an S3 bucket (group ``orch.checkpoint``).
 
     Called in each process that writes or reads checkpoints, possibly several times.
 
@@ -189,7 +189,7 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 
 @hookspec(firstresult=True)
 def orch_prepare_program(package: str) -> None:
-    """Prepare a worker for an installed program that requires the framework (group ``orch.integration``).
+    """Prepare a worker to run an installed program that uses this plugin's framework (group ``orch.integration``).
 
     Called before the program starts, because it may import the framework late. The result is ignored. This hook may
     change in any release.
@@ -328,9 +328,10 @@ def orch_check_alerts(path: Path) -> str | None:
 
 @hookspec(firstresult=True)
 def orch_make_leader_rules() -> object | None:
-    """Create the rules by which the leader runs a job whose `JobSpec.mode` names this plugin (group ``orch.command``).
+    """Create the leader's decision logic for a command that runs jobs in its own way, such as `orch torchrun`.
 
-    Called once in each coordinator of such a job. The types involved are internal, and may change in any release.
+    Called once in each coordinator of a job whose `JobSpec.mode` names this plugin (group ``orch.command``). The types
+    involved are internal, and may change in any release.
 
     Returns:
         The runtime's `Rules`. Returning None is an error.
@@ -339,9 +340,10 @@ def orch_make_leader_rules() -> object | None:
 
 @hookspec(firstresult=True)
 def orch_make_workers(host: Any) -> object | None:
-    """Create the supervisor of one host's workers, for a job whose `JobSpec.mode` names this plugin.
+    """Create the object that starts and supervises one host's workers, for a command such as `orch torchrun`.
 
-    Called once in each agent that runs workers. The types involved are internal, and may change in any release.
+    Called once in each agent that runs workers, if `JobSpec.mode` names this plugin. The types involved are internal,
+    and may change in any release.
 
     Args:
         host: The runtime's `Host`, through which the plugin starts processes.
@@ -367,7 +369,7 @@ def orch_add_options() -> Sequence[Option] | None:
 
 @hookspec(firstresult=True)
 def orch_count_servers(options: Mapping[str, OptionValue]) -> int | None:
-    """Return the number of dedicated servers that this sync strategy needs in addition to the job's workers.
+    """Return the number of parameter servers that this sync strategy needs in addition to the job's workers.
 
     Called once, when the command line is parsed. Servers are workers that compute no gradients;
     :meth:`.GradientSync.owners` decides which parameters they own.

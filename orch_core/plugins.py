@@ -172,9 +172,9 @@ class Plugins:
         return int(self._call("sync", name, "orch_count_servers", options=self.convert("sync", name, given)) or 0)
 
     def make_guard(self, name: str, given: Mapping[str, str]) -> Guard | None:
-        """Create a guard with the options `given`, or return None if `name` is empty.
+        """Create the guard plugin `name`, which checks training steps, with the options `given`.
 
-        Also returns None if the default guard is not installed and no options are given. Raises PluginError.
+        Returns None if `name` is empty, or if the default guard is missing and has no options. Raises PluginError.
         """
         if not name or (name == DEFAULT_GUARD and not given and not self.has("guard", name)):
             return None
@@ -224,7 +224,7 @@ class Plugins:
         return cast("click.Command", self._make("command", name, name=name))
 
     def call_mode(self, mode: str, hook: str, **arguments: Any) -> Any:
-        """Call `hook` of the command plugin `mode`, such as torchrun, and return the result. Raises PluginError."""
+        """Call `hook` in `mode`, a plugin such as torchrun that runs jobs. Raises PluginError if the result is None."""
         if (created := self._call("command", mode, hook, **arguments)) is None:
             raise PluginError(f"{self.find('command', mode)} cannot run jobs: its {hook} returned None")
         return created

@@ -59,7 +59,7 @@ class ViewInstruments:
 
 
 class WorkerInstruments:
-    """The metric instruments that an agent records on behalf of one worker (see :class:`Speakers`)."""
+    """The metrics of one worker, such as its step duration and loss. The worker's agent records them."""
 
     def __init__(self, meter: metrics.Meter) -> None:
         self.step_duration = meter.create_histogram(
@@ -389,7 +389,7 @@ class Speakers(Protocol):
 
 
 def listen(speakers: Speakers) -> None:
-    """Start buffering spans for :func:`drain`. An exporter calls this when it starts.
+    """Start buffering finished spans, which :func:`drain` returns. A telemetry exporter calls this when it starts.
 
     Args:
         speakers: The exporter's object that provides an OpenTelemetry meter for each worker.
@@ -402,25 +402,25 @@ def listen(speakers: Speakers) -> None:
 
 
 def when_listening(callback: Callable[[], None]) -> None:
-    """Run a callback when an exporter calls :func:`listen`, or immediately if an exporter has already done so."""
+    """Run `callback` when this process's telemetry exporter starts, or immediately if it has already started."""
     _when_listening.append(callback)
     if _spans.is_open:
         callback()
 
 
 def has_exporter() -> bool:
-    """Return whether an exporter has called :func:`listen` in this process."""
+    """Return whether a telemetry exporter has started in this process. Without one, spans are discarded."""
     return _spans.is_open
 
 
 def speakers() -> Speakers:
-    """Return the :class:`Speakers` that the exporter passed to :func:`listen`, which must have been called."""
+    """Return the exporter's object that provides an OpenTelemetry meter per worker. The exporter must have started."""
     assert _speakers is not None
     return _speakers
 
 
 def add_source(source: Source) -> None:
-    """Register a callback that :func:`drain` runs in the exporter's thread to record metrics and return spans."""
+    """Register a callback that records metrics and returns spans. The exporter's thread runs it before each export."""
     _sources.append(source)
 
 
@@ -437,7 +437,7 @@ def take_urgency() -> bool:
 
 
 def count_dropped_steps(count: int) -> None:
-    """Count step records that were dropped because a worker produced them faster than they were read."""
+    """Add `count` to the number of training steps whose telemetry was lost because it was not read fast enough."""
     global _steps_lost
     _steps_lost += count
 

@@ -15,7 +15,7 @@ _workers = 0
 
 
 def record_job_size(workers: int) -> None:
-    """Record the job's number of workers. The maximum so far is kept, so a worker's death never changes the sample."""
+    """Record the job's largest number of workers so far, which determines the workers that send full telemetry."""
     global _workers
     _workers = max(_workers, workers)
 
@@ -26,7 +26,7 @@ def is_large() -> bool:
 
 
 def is_sampled(worker: WorkerId) -> bool:
-    """Return whether a worker of this process's job sends its full telemetry."""
+    """Return whether `worker` sends all its metrics and spans. In a large job, only some of the workers do."""
     return not is_large() or is_in_sample(worker_order(worker)[0], _workers)
 
 

@@ -54,7 +54,7 @@ V = TypeVar("V", "ClusterState", "Slot", "Assignment")
 def replace_if_changed(value: V, **fields: object) -> V:
     """Return a copy of `value` with `fields` replaced, or `value` itself if no field would change.
 
-    This is cheaper than ``dataclasses.replace`` for rules that run on every status and rarely change anything.
+    This is cheaper than ``dataclasses.replace`` for frequent updates that rarely change anything.
     """
     if all(getattr(value, name) == new for name, new in fields.items()):
         return value
@@ -80,7 +80,7 @@ class Ending(StrEnum):
 
     @property
     def is_failure(self) -> bool:
-        """Whether replacing the incarnation counts as a restart."""
+        """Whether the worker died, as opposed to leaving the job or being removed from it."""
         return self is Ending.DIED
 
 
@@ -299,7 +299,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """The duration of each phase of a recovery from a failure, as measured by the most senior worker that took part."""
+    """The duration of each phase of a recovery from a failure, as measured by the longest-serving worker involved."""
 
     view: ViewNumber
     step: GlobalStep
@@ -407,7 +407,7 @@ class Stuck:
 class Assignment:
     """The leader's permission for an agent to start worker process number `life` in the slot `place`.
 
-    No other agent may start a worker in that slot, and this agent may start no other incarnation there.
+    No other agent may start a worker in that slot, and this agent may start only this one process there.
     """
 
     place: SlotId
@@ -517,7 +517,7 @@ class ClusterState:
 
     @property
     def reached_step(self) -> GlobalStep:
-        """The number of training steps before the protocol step `reached`, which also counts evaluations."""
+        """The number of training steps that the job is known to have completed, not counting evaluations."""
         return GlobalStep(self.reached - self.reached_evaluations)
 
     @property
@@ -532,31 +532,31 @@ class ClusterState:
 
     @property
     def generation(self) -> int:
-        """The number of rollbacks so far. Only workers that were started after the last one belong to the job."""
+        """How often all workers were restarted from a checkpoint (a rollback). Workers from before that are invalid."""
         return self.rollbacks[-1].generation if self.rollbacks else 0
 
     @property
     def is_rolling_back(self) -> bool:
-        """Whether the workers are still restarting from a checkpoint after the last rollback."""
+        """Whether the leader has ordered all workers to restart from a checkpoint, and they have not finished yet."""
         return bool(self.rollbacks) and (self.formed or 0) <= self.rollbacks[-1].view
 
     @property
     def state_sources(self) -> tuple[ViewMember, ...]:
-        """The members from which a new worker may copy the training state.
+        """The workers from which a new worker may copy the model and optimizer state.
 
-        Workers that a rollback has removed are excluded, although their processes may still be running.
+        While the job restarts from a checkpoint, the old workers are excluded, although they may still be running.
         """
         members = () if self.view is None else self.view.members
         return tuple(m for m in members if m.worker not in self.dead_set) if self.is_rolling_back else members
 
     @property
     def is_trying_update(self) -> bool:
-        """Whether the workers run updated code that has yet to complete a step."""
+        """Whether `orch update` has replaced the job's code, and the new code has not completed a step yet."""
         return self.update is not None and self.update.stage is UpdateStage.TRYING
 
     @property
     def hold(self) -> Hold | None:
-        """The point at which the workers must pause for `orch update`, or None if no update is in progress."""
+        """The point at which the workers must pause while `orch update` replaces the job's code, or else None."""
         if self.update is None or not self.update.stage.is_open:
             return None
         step = self.update.step
@@ -587,7 +587,7 @@ class ClusterState:
         return tuple((new, old.slots - new.slots) for old, new in pairwise(self.history) if new.cause in causes)
 
     def views_from(self, number: int) -> tuple[View, ...]:
-        """Return the recent views whose number is at least `number`. Compacted views are rebuilt only if needed."""
+        """Return the stored views whose number is at least `number`, oldest first."""
         views = self.history if self.past_views and self.past_views[-1].view.number >= number else self.views
         return tuple(view for view in views if view.number >= number)
 
@@ -694,12 +694,12 @@ class ClusterState:
 
     @property
     def named_checkpoints(self) -> tuple[str, ...]:
-        """The checkpoint names, newest last, without the placeholders NEWEST and UNHEARD."""
+        """The names of the job's checkpoints, newest last, without placeholders such as "newest"."""
         return tuple(name for name in self.checkpoints if name not in (NEWEST, UNHEARD))
 
     @property
     def is_starting_over(self) -> bool:
-        """Whether training is starting over because no worker holds the state, and the new view is not formed yet."""
+        """Whether all workers with the training state were lost, and their replacements are not ready to train yet."""
         view = self.view
         return view is not None and view.fresh and view.number > 1 and self.formed != view.number
 
@@ -708,7 +708,7 @@ class ClusterState:
         """Whether training steps may have been lost since the last view in which all members held the state.
 
         Steps may be lost if a later view starts training over, or has none of that view's members. The number of lost
-        steps is known only when one of the later views is formed.
+        steps is known only when all members of a later view have the training state.
         """
         since, formed = self.views_from((self.formed or 0) + 1), {*self.formed_members}
         return any(
@@ -724,7 +724,7 @@ class ClusterState:
 
     @property
     def wanted_slots(self) -> tuple[SlotId, ...]:
-        """The ids of the slots that should be filled, including servers."""
+        """The ids of the slots that should have a process, including the slots of parameter servers."""
         return _wanted_slots(self.wanted, self.job.servers, self.drained)
 
     @cached_property
@@ -733,7 +733,7 @@ class ClusterState:
 
     @property
     def worker_slots(self) -> tuple[SlotId, ...]:
-        """The ids of the slots that should have a worker: the first `wanted` slots, skipping drained slots."""
+        """The ids of the slots that should have a worker, not counting the slots of parameter servers."""
         return _wanted_slots(self.wanted, 0, self.drained)
 
     @cached_property
@@ -741,7 +741,7 @@ class ClusterState:
         return frozenset(self.draining)
 
     def must_leave(self, worker: WorkerId) -> bool:
-        """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""
+        """Return whether `worker` must leave the job, because it was asked to or the job no longer needs its slot."""
         return worker in self._draining_set or slot_and_incarnation(worker)[0] not in self.wanted_slot_set
 
 

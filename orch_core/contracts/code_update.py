@@ -1,4 +1,4 @@
-"""The record of an `orch update` in the cluster state. See the runtime's `protocol/leader/code_updates.py`."""
+"""The types that track the progress of `orch update`, the command that replaces the code of a running job."""
 
 from dataclasses import dataclass, fields
 from enum import StrEnum
@@ -8,7 +8,7 @@ from orch_core.contracts.job import CodeVersion
 
 
 class UpdateStage(StrEnum):
-    """The stage of an `orch update`: saving, then trying, then done. An update can fail while saving or trying."""
+    """The progress of replacing a running job's code: saving a checkpoint, trying the new code, done or failed."""
 
     SAVING = "saving"  # the old code writes a checkpoint
     TRYING = "trying"  # the new code has yet to complete a step
@@ -17,13 +17,13 @@ class UpdateStage(StrEnum):
 
     @property
     def is_open(self) -> bool:
-        """Whether the outcome of the update is not decided yet."""
+        """Whether the code update is still in progress, so that it has neither succeeded nor failed."""
         return self in (UpdateStage.SAVING, UpdateStage.TRYING)
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """The leader's request that all workers pause between two steps during `orch update`."""
+    """The leader's request that all workers pause between two steps, while `orch update` replaces the job's code."""
 
     order: int = 0  # if not 0, pause at the checkpoint that has this request number
     generation: int = 0  # if `order` is 0, the workers of this generation pause after the global step `step`
@@ -31,13 +31,13 @@ class Hold:
 
     @property
     def is_trial(self) -> bool:
-        """Whether the members run new code that has yet to complete a step."""
+        """Whether this pause follows the first step of the new code, rather than the checkpoint of the old code."""
         return not self.order
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """A `CodeUpdate` as the status and the summary show it: without the arguments, which may contain passwords."""
+    """The progress of a code update as users see it. It omits the script's arguments, which may contain passwords."""
 
     id: str
     stage: UpdateStage

@@ -1,4 +1,4 @@
-"""JSON encoding and decoding of contract types, used on the wire, on disk and for `--json`.
+"""JSON encoding and decoding of orch's dataclasses, for network messages, files and the output of `--json`.
 
 JSON keys are the field names. A missing field without a default, a value of the wrong type or a newer version raises
 :class:`MalformedMessage`. Unknown fields are ignored, so that older readers accept newer writers of the same version.

@@ -114,7 +114,7 @@ class Leadership(ABC):
 
     @abstractmethod
     async def lost(self) -> None:
-        """Wait until this leadership has ended."""
+        """Wait until this replica is no longer the leader of this election term."""
 
     async def resign(self) -> None:
         """Begin to hand leadership to another replica, and return immediately. The default does nothing.
@@ -217,7 +217,7 @@ class ReplicaMembership(ABC):
 
     @abstractmethod
     async def promote(self, replica: CoordinatorId) -> None:
-        """Make the learner `replica` a voter, and return once that change is committed.
+        """Give a vote to `replica`, a non-voting member (learner), and return once that change is committed.
 
         Raises:
             ConfigurationError: `replica` is not a member, has not caught up, or has not responded recently.

@@ -48,12 +48,12 @@ class Cursor:
         return GlobalStep(step - self.evaluations)
 
     def step(self, global_step: int) -> Step:
-        """Convert a training step count to a protocol step number. This is the inverse of :meth:`global_step`."""
+        """Convert a training step count to a protocol step number, which also counts exchanges such as evaluations."""
         return Step(global_step + self.evaluations)
 
     @property
     def kind(self) -> ExchangeKind:
-        """The kind of protocol step that takes place at this cursor."""
+        """What the workers do together at this position, such as a training step or an evaluation."""
         return _KINDS.get(self.trip, ExchangeKind.STEP)
 
     @property
@@ -77,7 +77,7 @@ class Cursor:
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
     def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> "Cursor":
-        """Return a cursor at another position, with the same shard count and totals of earlier steps.
+        """Return a cursor at another position, with the same counts of shards, samples read and evaluations.
 
         Every step calls this method, and `dataclasses.replace` would take three times as long.
         """
@@ -158,7 +158,7 @@ def parse_reshardings(text: str) -> Reshardings:
 def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: int) -> Resharding | None:
     """Return the change of the shard count that the schedule `cuts` requires after `step`, or None if there is none.
 
-    `number` is the number of the resharding request in effect. If it is 0, as in a run that has just resumed, changes
+    `number` is the sequence number of the last such change. If it is 0, as in a job that has just resumed, changes
     that were scheduled for earlier steps apply too.
     """
     following = cursor.global_step(step) + (cursor.kind is ExchangeKind.STEP)

@@ -40,7 +40,7 @@ class DeviceState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DeviceReport:
-    """A worker's complete report to its agent about its device."""
+    """A worker's report to its agent on whether the worker's GPU works, and on which GPUs the host has."""
 
     state: DeviceState = DeviceState.FINE
     why: str = ""

@@ -54,7 +54,7 @@ class Unreachable(OrchError):
 
 
 class LeadershipLost(OrchError):
-    """An error reporting that this replica no longer leads, or cannot know whether its last write was committed."""
+    """An error for a coordinator that is no longer the leader, or cannot know whether its last write was committed."""
 
 
 class ViewBroken(OrchError):
@@ -87,4 +87,4 @@ class BadStep(OrchError):
 
 
 class StrategyError(OrchError):
-    """An error for a sync strategy that breaks a rule of :class:`~orch_core.dataplane.GradientSync`."""
+    """An error for a gradient sync plugin that breaks a rule of :class:`~orch_core.dataplane.GradientSync`."""

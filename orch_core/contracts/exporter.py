@@ -54,7 +54,7 @@ class Exporter(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start exporting.
+        """Start sending this process's metrics, spans and events to their destination.
 
         An implementation calls :func:`orch_core.telemetry.listen` once, and :func:`orch_core.telemetry.drain` before
         each export.
@@ -96,7 +96,7 @@ class Dashboard(ABC):
         return ""
 
     def receiver_for_hosts(self) -> str:
-        """Return the OTLP endpoint for processes on other hosts that `orch run --on` started, or "" for none.
+        """Return the URL to which processes on the job's other hosts send telemetry (OTLP), or "" for none.
 
         An ``https`` endpoint requires a certificate of the job
         (:mod:`orch_core.network.certificate_authority`). An ``http`` endpoint requires the job's token as
@@ -115,9 +115,9 @@ class Dashboard(ABC):
         """
 
     def alert_settings(self) -> str:
-        """Return the alert configuration as text for :meth:`stand_in` on another host. The text may contain secrets.
+        """Return the alert configuration, for a replacement dashboard on another host. The text may contain secrets.
 
-        orch calls this about once per second while the dashboard runs on the host that submitted the job.
+        orch calls this about once per second on the host that submitted the job. :meth:`stand_in` receives the text.
         """
         return ""
 

@@ -119,7 +119,7 @@ class Guard(ABC):
     non_finite_remedy: tuple[str, ...] = ()
 
     def measure(self, gradients: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return further values for :attr:`ShardReport.values`, after the backward pass over one shard.
+        """Compute custom statistics of one shard's gradients. :meth:`judge` gets them in :attr:`ShardReport.values`.
 
         Args:
             gradients: The shard's gradients by parameter name, with any loss scale. Do not change or keep them. With
@@ -143,7 +143,7 @@ class Guard(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A worker's report of a spike, a non-finite step or a skipped step, from which the leader makes an event."""
+    """A worker's report to the leader of a skipped step, or of an unusually large or non-finite loss or gradient."""
 
     kind: str  # SPIKE, NON_FINITE or SKIPPED of `EventKind`
     step: GlobalStep

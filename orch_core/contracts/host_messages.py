@@ -8,7 +8,7 @@ from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 
 @dataclass(frozen=True, slots=True)
 class HostFailure:
-    """A failure that a host may have caused."""
+    """A failure of a worker or a health check, which the leader keeps as evidence that the host may be faulty."""
 
     machine: str  # `AgentStatus.machine`, which outlives an agent
     worker: WorkerId | None  # None for a health check
@@ -37,7 +37,7 @@ class BadHost:
 
 @dataclass(frozen=True, slots=True)
 class SilentHost:
-    """A host from which the leader receives no status."""
+    """A host whose agent has stopped sending status reports to the leader."""
 
     agent: AgentId
     host: str

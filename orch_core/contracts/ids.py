@@ -40,7 +40,7 @@ _SERVER_SORT_OFFSET = 1_000_000  # servers come after all other workers
 
 
 def worker_id(slot: SlotId, incarnation: int) -> WorkerId:
-    """Return the id of an incarnation of a slot, for example ``worker_id("w2", 3) == "w2.3"``."""
+    """Return the id of process number `incarnation` in `slot`, for example ``worker_id("w2", 3) == "w2.3"``."""
     return WorkerId(f"{slot}.{incarnation}")
 
 
@@ -69,18 +69,18 @@ def worker_and_local_rank(name: str) -> tuple[WorkerId, int]:
 
 
 def is_server(name: SlotId | WorkerId) -> bool:
-    """Return whether a slot id or worker id belongs to a dedicated server."""
+    """Return whether a slot id or worker id belongs to a parameter server, a worker that computes no gradients."""
     return name.startswith("s")
 
 
 def workers_in(workers: Iterable[WorkerId]) -> int:
-    """Count the workers that are not servers."""
+    """Count the workers that compute gradients, which excludes dedicated parameter servers."""
     return sum(not is_server(worker) for worker in workers)
 
 
 @functools.lru_cache(_ID_CACHE_SIZE)
 def worker_order(worker: WorkerId) -> tuple[int, int]:
-    """Return a key that sorts worker ids by slot number, then incarnation, with servers last."""
+    """Return a key that sorts worker ids numerically (``w2.1``, ``w2.2``, ``w10.1``), with parameter servers last."""
     slot, incarnation = slot_and_incarnation(worker)
     return int(slot[1:]) + _SERVER_SORT_OFFSET * is_server(slot), incarnation
 

@@ -66,7 +66,7 @@ class JobStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterSpec:
-    """The settings of a job on several hosts. Any of the hosts can create the job's launcher from these settings."""
+    """The settings with which a job starts agents on several hosts, for example through Slurm or ssh."""
 
     backend: str  # the name of the launcher plugin; "": the user starts a command on each host
     target: str = ""  # the text after the colon: `h1,h2` in `ssh:h1,h2`

@@ -142,7 +142,10 @@ class Launcher(ABC):
         return ""
 
     def resolved_target(self) -> str:
-        """Return a TARGET for `--on` that works on any host if the user's TARGET names a local file, or else ""."""
+        """Return a form of TARGET in `orch run --on NAME:TARGET` that needs no local file, for use on other hosts.
+
+        Return "" if the user's TARGET does not name a local file.
+        """
         return ""
 
     def warnings(self) -> Sequence[str]:
@@ -187,7 +190,7 @@ class Launcher(ABC):
         return ()
 
     def restart_submitter(self, name: str, address: str, argv: Sequence[str]) -> bool:
-        """Run the command `argv` on the submitting host, and return whether the command has printed any output.
+        """Run `argv` on the host where the user started the job, and return whether the command printed any output.
 
         `name` and `address` identify that host. The command needs an agent's working directory and environment, but no
         token. As with :meth:`restart`, several agents may call this method at once.
@@ -205,7 +208,7 @@ class Launcher(ABC):
         return None
 
     def take_over(self) -> None:
-        """Prepare to start and stop agents from a worker's host, because the submitting host is lost.
+        """Prepare to start and stop agents from this host, because the host where the user started the job is lost.
 
         Raises:
             ConfigurationError: The backend cannot be used from this host. The default always raises this.
@@ -219,7 +222,7 @@ class Launcher(ABC):
         """
 
     def collect(self) -> None:
-        """Bring the files in `AgentCommand.outputs` up to date, once, without starting or stopping anything.
+        """Fetch the agents' latest output into the folder `AgentCommand.outputs`, without starting or stopping agents.
 
         This covers all agents of the job, also those that other launchers have started and those that have ended.
         Commands such as `orch status` call it on the submitting host to find the coordinators, the logs and the

@@ -32,7 +32,7 @@ class Comparisons:
 
 @dataclass(frozen=True, slots=True)
 class DivergenceDiagnosis:
-    """The leader's diagnosis of diverged training states that caused a rollback, including the suspected workers."""
+    """The leader's record of where the workers' training states differed, and of the workers that may be at fault."""
 
     step: GlobalStep  # `step` and `entry` are copied from the `StateDifference`
     entry: str

@@ -21,7 +21,7 @@ class ViewSummary:
 
 @dataclass(frozen=True, slots=True)
 class HistoryCounts:
-    """The totals of a job's history, over all its runs and hosts."""
+    """The numbers of failures, lost steps, checkpoints and other events of a job, including those before a resume."""
 
     runs: int = 0
     incidents: int = 0

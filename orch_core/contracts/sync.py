@@ -203,7 +203,10 @@ class GradientSync(ABC, Generic[T]):
     @property
     @final
     def supports_sharded_models(self) -> bool:
-        """Whether the strategy works with `--procs-per-worker`, which needs `is_mean` and the default `owners`."""
+        """Whether the strategy works for a model that `--procs-per-worker` splits over several processes.
+
+        Such a strategy must set `is_mean`, and must not override `owners`.
+        """
         return self.is_mean and type(self).owners is GradientSync.owners
 
     @abstractmethod

@@ -44,7 +44,7 @@ def endpoints(host: str, port: int) -> Sequence[Endpoint]:
 
 
 async def look_up(host: str, port: int) -> Sequence[Endpoint]:
-    """Resolve a host like :func:`endpoints`, with the same arguments and errors, without blocking the event loop."""
+    """Resolve `host` to TCP endpoints without blocking the event loop. Raises ConfigurationError if it is unknown."""
     if _is_ip_address(host):
         return endpoints(host, port)
     return await asyncio.get_running_loop().run_in_executor(None, endpoints, host, port)

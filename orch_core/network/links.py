@@ -33,9 +33,8 @@ logger = logging.getLogger(__name__)
 def configure(sock: socket.socket) -> None:
     """Make `sock` non-blocking and, if it is a TCP socket, enable TCP_NODELAY and keepalives.
 
-    TCP_USER_TIMEOUT is not set, because it also ends a connection whose peer is alive but does not read, as a member
-    does during a long pass. `tcp_framing.unreachable` checks connections with data in flight. An unresponsive
-    *process* is detected by its missing statuses.
+    TCP_USER_TIMEOUT is not set, because it also ends a connection whose peer is alive but does not read, as a worker
+    does during a long computation. `tcp_framing.unreachable` checks connections with data in flight.
     """
     sock.setblocking(False)
     if sock.family in (socket.AF_INET, socket.AF_INET6):
@@ -97,7 +96,7 @@ async def dial(
 
 
 async def dial_directly(address: str, timeout_s: float) -> socket.socket:
-    """Open a connection like :func:`dial`, but without a proxy and without encryption."""
+    """Return a non-blocking TCP socket that is connected to ``host:port``, without a proxy and without encryption."""
     *others, last = await look_up(*split(address))
     for endpoint in others:
         try:
@@ -367,6 +366,6 @@ async def streams(sock: socket.socket, *, unanswered_ms: int) -> tuple[asyncio.S
 
 
 def _tracked(sock: socket.socket) -> socket.socket:
-    """Register `sock` for :func:`opened` and return it."""
+    """Add `sock` to the sockets that a forked child process must close, and return `sock`."""
     _opened.add(sock)
     return sock

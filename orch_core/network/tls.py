@@ -3,13 +3,13 @@
 :class:`TlsSocket` has the methods of a socket, so other code need not know whether a connection is encrypted. A plain
 ``ssl.SSLSocket`` is not enough: asyncio refuses it, and it has no scatter/gather I/O.
 
-Workers reconnect in each view, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
+Workers reconnect after a failure, so every recovery includes a handshake. With OpenSSL 3.0, the curve P-256 needs a
 third of the CPU time of the default curve. No session tickets are sent, because the dialling end of a link never reads,
 and closing a socket with unread data resets the connection.
 
 A connection keeps its keys until it is closed, because Python's ``ssl`` can neither send a KeyUpdate nor select a TLS
 1.3 cipher. RFC 8446, 5.5 allows AES-GCM 2^24.5 full records per key, about 390 GB, for a safety margin of 2^-57. A link
-that carries gradients through a long view exceeds that. The margin shrinks with the square of the volume, to about
+that carries gradients for a long time exceeds that. The margin shrinks with the square of the volume, to about
 2^-41 after 100 TB.
 """
 
@@ -75,7 +75,7 @@ class TlsSocket:
     def recv_into(self, buffer: memoryview) -> int:
         """Read from one TLS record into `buffer` and return the number of bytes.
 
-        See :meth:`recv` about leftover data.
+        poll() does not report the unread rest of a record, so read again before waiting for the socket.
         """
         self._raise_pending_error()
         return self._read(buffer)

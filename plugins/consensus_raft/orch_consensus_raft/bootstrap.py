@@ -25,13 +25,13 @@ from orch_core.contracts.ids import CoordinatorId
 
 
 def first_configuration(voters: Disks) -> Configuration:
-    """Return a new Raft group's configuration, with a group id that is derived from the voters' disk ids."""
+    """Return a new Raft group's configuration, with a group id that is a hash of the ids of the voters' logs."""
     digest = hashlib.sha256(repr(sorted(voters.items())).encode()).digest()
     return Configuration(voters, group=int.from_bytes(digest[:8]))
 
 
 class Bootstrap:
-    """The state of a new replica while the initial members (the founders) exchange their disk ids."""
+    """A replica's state while the members of a new Raft group exchange the random ids of their logs (disk ids)."""
 
     def __init__(self, me: CoordinatorId, disk: DiskId, others: Sequence[CoordinatorId]) -> None:
         self._me, self._disk, self._others = me, disk, others
@@ -39,26 +39,29 @@ class Bootstrap:
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """The peers that have not sent their disk id yet. The bootstrap cannot finish without them."""
+        """The peers that have not sent the id of their log yet. A new Raft group cannot start without them."""
         return tuple(peer for peer in self._others if peer not in self._introductions)
 
     @property
     def is_refused(self) -> bool:
-        """Whether a peer has recorded another disk id for this replica, which means that this replica lost its log."""
+        """Whether a peer knows this replica by the id of another log, which means that this replica lost that log."""
         known = [configuration.get(self._me, NO_DISK) for _, configuration in self._introductions.values()]
         return any(disk not in (NO_DISK, self._disk) for disk in known)
 
     def record_introduction(self, peer: CoordinatorId, disk: DiskId, voters: Disks) -> None:
-        """Record the disk id and the persisted voters that `peer` has sent, if `peer` is an initial member."""
+        """Record the id of a peer's log and the voters that it has stored, if `peer` is an initial member."""
         if peer in self._others:
             self._introductions[peer] = disk, voters
 
     def forget_introduction(self, peer: CoordinatorId) -> None:
-        """Forget the disk id of a disconnected peer, because the peer may reconnect with another disk."""
+        """Forget the id of a disconnected peer's log, because the peer may reconnect with a new, empty log."""
         self._introductions.pop(peer, None)
 
     def next_voters(self, persisted: Disks) -> Disks | None:
-        """Return the voters that the next bootstrap phase must persist, or None if the bootstrap is waiting or done."""
+        """Return the voters that this replica must store next to form a new group, or None if it must wait or is done.
+
+        The replica first stores all other members. It adds itself once they have all stored the id of its log.
+        """
         if self.missing or self._me in persisted:
             return None
         others = {peer: disk for peer, (disk, _) in self._introductions.items()}
@@ -72,10 +75,10 @@ class Bootstrap:
         )
 
     def _is_consistent(self, peer: CoordinatorId, all_voters: Disks) -> bool:
-        """Return whether every disk id that `peer` has persisted matches the disk id in `all_voters`."""
+        """Return whether the voters that `peer` has stored are all in `all_voters`, with the same ids of their logs."""
         return self._introductions[peer][1].items() <= all_voters.items()
 
     def _has_persisted(self, peer: CoordinatorId, all_voters: Disks) -> bool:
-        """Return whether `peer` has persisted the disk ids of all other replicas in `all_voters`."""
+        """Return whether `peer` has stored all other replicas in `all_voters` on disk, with the ids of their logs."""
         disk, persisted = self._introductions[peer]
         return {**persisted, peer: disk} == all_voters

@@ -12,7 +12,7 @@ from orch_core.contracts.ids import CoordinatorId, Term
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """An input of the Raft node: a message from `sender`, whose log has the disk id `disk`."""
+    """An input of the Raft node: a message from `sender`. `disk` is the random id of the sender's log."""
 
     sender: CoordinatorId
     message: Message
@@ -60,7 +60,7 @@ class Resign:
 
 @dataclass(frozen=True, slots=True)
 class Replace:
-    """A request that the leader of `term` remove the lost disk of `replica`, so that a new disk can get its vote."""
+    """A request that the leader of `term` let `replica`, which has lost its log, vote again with a new log."""
 
     term: Term
     replica: CoordinatorId

@@ -45,7 +45,7 @@ class Log:
 
     @property
     def tail_bytes(self) -> int:
-        """The total size in bytes of the uncommitted documents."""
+        """The total size in bytes of the data in the uncommitted entries."""
         return sum(len(entry.document or b"") for entry in self._tail)
 
     def term_at(self, index: int) -> Term | None:
@@ -86,7 +86,7 @@ class Log:
         self.configuration = self._newest_configuration()
 
     def bootstrap(self, configuration: Configuration) -> None:
-        """Set the bootstrap configuration, which is stored in the snapshot because no entry carries it."""
+        """Set the initial members of a new Raft group. They are stored in the snapshot, as the log has no entry yet."""
         self.base = replace(self.base, configuration=configuration)
         self.configuration = configuration
 

@@ -33,10 +33,10 @@ Disks = Mapping[CoordinatorId, DiskId]
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The voters and learners of a Raft group (section 6 of the Raft paper; section 4.1 of Ongaro's thesis).
+    """The voting and non-voting members of a Raft group (section 6 of the Raft paper; 4.1 of Ongaro's thesis).
 
-    Only votes and acknowledgements from the disks in `voters` count. `addresses` is empty until the first learner is
-    added, because founders are given each other's addresses when they start.
+    `voters` maps each voter to the random id of its log (its disk id), so a voter that loses its log loses its vote.
+    `addresses` is empty until a member is added, because the initial members get each other's addresses at startup.
     """
 
     voters: Disks = field(default_factory=dict)
@@ -50,7 +50,7 @@ class Configuration:
 
     @property
     def majority(self) -> int:
-        """The number of voters that form a quorum. A voter whose disk is being replaced is still part of the total."""
+        """The number of votes that form a majority of all voters, including voters that have lost their log."""
         return len(self.voters) // 2 + 1
 
     def with_voter(self, replica: CoordinatorId, disk: DiskId) -> "Configuration":
@@ -64,7 +64,7 @@ class Configuration:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A Raft log entry, which holds either a document or a configuration.
+    """A Raft log entry: a new version of the replicated state (`document`), or a new list of members.
 
     A configuration entry leaves the document unchanged. Logs of earlier releases have entries with neither.
     """
@@ -76,7 +76,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The committed state up to `index`: the newest document, with its own index and term, and the configuration."""
+    """The result of all committed log entries up to `index`: the replicated state and the group's members."""
 
     index: int
     term: Term  # the term of the entry at `index`
@@ -98,7 +98,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class PersistentState:
-    """A replica's complete persistent state: hard state, snapshot, later entries and disk id."""
+    """Everything that a Raft replica keeps on disk: term, vote, commit index, snapshot, entries and the log's id."""
 
     state: HardState = HardState()
     snapshot: Snapshot = EMPTY_SNAPSHOT
@@ -122,7 +122,7 @@ class VoteRequest:
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """The reply to a VoteRequest.
+    """A replica's reply to a candidate, which grants or refuses the requested vote.
 
     `term` is the requested term if the vote is granted, and otherwise the voter's own.
     """
@@ -153,7 +153,7 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """A follower's reply to an Append.
+    """A follower's reply to the leader's AppendEntries message.
 
     If `accepted`, the follower's log is durable and matches the leader's up to `index`. Otherwise the leader should
     resend the entries after `index`.
@@ -167,7 +167,7 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """A message with which replicas exchange the disk ids that they have persisted, to bootstrap a group.
+    """A message with which replicas exchange the random ids of their logs (disk ids), to form a new Raft group.
 
     A replica that is not a voter sends this message, and a voter replies with its own. `bootstrap` explains why
     `voters` may lack the sender.

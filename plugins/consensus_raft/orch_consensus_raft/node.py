@@ -263,17 +263,17 @@ class Node:
 
     @property
     def peers(self) -> tuple[CoordinatorId, ...]:
-        """The replicas to stay connected to: the other members or, during the bootstrap, the other initial members."""
+        """The replicas to stay connected to: the group's other members, or its initial members while it is forming."""
         return tuple(self._progress)
 
     @property
     def configuration(self) -> Configuration:
-        """The newest configuration, which is empty until the replica has bootstrapped or joined a group."""
+        """The Raft group's newest list of members, which is empty until this replica has formed or joined a group."""
         return self.log.configuration if self.log.last_index or self.is_voter else Configuration()
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica's configuration lists it as a voter with its current disk id, so it may campaign."""
+        """Whether this replica may stand for election: it is listed as a voter, and has not lost its log since then."""
         return self.log.configuration.voters.get(self.id) == self.disk
 
     @property
@@ -283,13 +283,13 @@ class Node:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this replica is waiting to become a voter, either through the bootstrap or through a leader."""
+        """Whether this replica is waiting to become a voter, in a new group or in a group that is already running."""
         waits = self._joins or self.log.last_index or self._bootstrap.missing or self._bootstrap.is_refused
         return not self.is_voter and bool(waits)
 
     @property
     def refused(self) -> tuple[CoordinatorId, ...]:
-        """The voters, possibly including this replica, whose disk id differs from the id in the configuration."""
+        """The voters whose votes are ignored because they have lost their log, possibly including this replica."""
         voters = self.log.configuration.voters
         if not self.is_voter:
             is_refused = voters.get(self.id, NO_DISK) != NO_DISK if self.log.last_index else self._bootstrap.is_refused
@@ -299,7 +299,7 @@ class Node:
 
     @property
     def missing(self) -> tuple[CoordinatorId, ...]:
-        """The peers whose disk ids this replica still needs in order to complete the bootstrap."""
+        """The peers that must still send the id of their log before this replica can form a new Raft group."""
         return () if self.is_voter or self.log.last_index or self.refused else self._bootstrap.missing
 
     def persistent_state(self) -> PersistentState:
@@ -309,7 +309,7 @@ class Node:
     # ---- safety rules, each of which a mutation test breaks on purpose -----------------------------------------------
 
     def _has_voting_disk(self, peer: CoordinatorId) -> bool:
-        """Return whether the replies of `peer` count: it must be a voter and have the configured disk id."""
+        """Return whether `peer` counts towards a majority: it is a voter, and still has the log that it joined with."""
         return self._progress[peer].disk == self.log.configuration.voters.get(peer, NO_DISK)
 
     def _majority(self) -> int:
@@ -349,7 +349,7 @@ class Node:
         return not self.log.has_pending_change
 
     def _is_caught_up(self, progress: Progress) -> bool:
-        """Return whether a peer has replicated every committed entry, including the removal of its old disk."""
+        """Return whether a peer has replicated every committed entry."""
         return progress.match >= self.log.base.index
 
     def _can_vote_for(self, candidate: CoordinatorId) -> bool:
@@ -397,7 +397,7 @@ class Node:
                 assert_never(message)
 
     def _update_peer_disk(self, peer: CoordinatorId, disk: DiskId) -> bool:
-        """Record the disk id with which `peer` has sent a message, and return whether to process the message.
+        """Record the id of the log (disk id) that a message from `peer` names, and return whether to process it.
 
         A replaced replica may still be running, so messages with another disk id are ignored while the configured disk
         responds. When the disk id changes, the peer's replication progress is reset.
@@ -534,7 +534,7 @@ class Node:
             self._reply(peer, Introduction(self.log.configuration.voters))
 
     def _advance_bootstrap(self) -> None:
-        """Run every phase of the bootstrap for which the peers' disk ids have arrived."""
+        """Store the voters of a new Raft group as far as the peers' messages allow, and send them to the peers."""
         if self._joins or self.log.last_index:
             return
         while (voters := self._bootstrap.next_voters(self.log.configuration.voters)) is not None:
@@ -545,7 +545,7 @@ class Node:
                 self._election_at = self._clock + self._rank() * self._timing.stagger_s
 
     def _track_members(self) -> None:
-        """Bring `others` and the progress records in line with the newest configuration."""
+        """Update the list of other voters and the peers' replication progress to match the group's current members."""
         configuration = self.configuration
         voters = configuration.voters or self._founders
         self.others = tuple(sorted(peer for peer in voters if peer != self.id))
@@ -571,7 +571,7 @@ class Node:
         )
 
     def _add_replacement_disk(self, peer: CoordinatorId) -> None:
-        """Add the new disk of `peer` to the configuration, if its old disk is removed and the new one has caught up."""
+        """Restore the vote of `peer` after it lost its log, once the old log is revoked and the new one is current."""
         progress, configuration = self._progress[peer], self.log.configuration
         if configuration.voters.get(peer) == NO_DISK and self._may_change() and self._is_caught_up(progress):
             assert progress.disk is not None, "it has answered"
@@ -867,7 +867,7 @@ class Node:
         return HardState(self.term, self.vote, self.log.base.index)
 
     def _drain_effects(self) -> tuple[Effect, ...]:
-        """Return and clear the pending effects: immediate sends, the Persist with dependent sends, then the rest."""
+        """Return and clear the node's pending outputs: messages to send now, then any disk write, then the rest."""
         effects: list[Effect] = list(self._sends)
         writes = self._state_changed or self._changed_from is not None
         if writes or (self._replies and self._sequence > self._persisted_sequence):

@@ -9,9 +9,9 @@ NEVER = float("-inf")
 
 @dataclass(slots=True)
 class Progress:
-    """A peer's replication progress (figure 2: nextIndex, matchIndex), last contact and disk id.
+    """How much of the log a peer has (Raft's nextIndex and matchIndex), and when the peer last responded.
 
-    Times are measured by the node's logical clock, except for `last_contact_real`.
+    All times but `last_contact_real` come from a logical clock, which barely advances while this process is stalled.
     """
 
     next: int = 1

@@ -79,7 +79,7 @@ class _Request:
 
 @dataclass(frozen=True, slots=True)
 class _Waiter:
-    """A pending request that waits until the log has been applied up to the index in the node's response."""
+    """A request to the leader that is waiting until the log is committed up to `answer.index`."""
 
     answer: Accept | Postpone
     committed: "asyncio.Future[bool]"
@@ -137,7 +137,7 @@ class RaftLeadership(Leadership):
 
 
 class RaftReplica(Consensus, ReplicaMembership):
-    """One Raft replica, which implements orch's `Consensus` and `ReplicaMembership` contracts."""
+    """The Raft replica in one coordinator, which runs the Raft state machine with a real network, disk and timer."""
 
     encrypts = True
 
@@ -266,7 +266,7 @@ class RaftReplica(Consensus, ReplicaMembership):
     # ---- for RaftLeadership and for tests ----------------------------------------------------------------------------
 
     async def submit(self, event: Request) -> None:
-        """Submit a request and wait until it is committed or, for a `Transfer`, has begun.
+        """Submit a write or membership change and wait for its commit, or wait until a leadership transfer has begun.
 
         Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
         rejects a change. A replica that has failed raises its failure.

@@ -84,7 +84,7 @@ class Transport:
         self._aborted = False
 
     async def start(self, disk: DiskId) -> None:
-        """Start listening for peers. `disk` is the disk id that this replica sends in its handshakes.
+        """Start listening for peers. `disk` is the random id of this replica's log, which is sent in handshakes.
 
         Raises ConfigurationError if listening fails.
         """

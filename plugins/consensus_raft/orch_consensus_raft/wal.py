@@ -1,7 +1,7 @@
 """The write-ahead log: a single file with a replica's persistent Raft state.
 
 The file is a sequence of records. The first holds the format, the replica id and the disk id (see `node`). Each other
-record holds one batch of Persists, written with one ``write`` and one ``fdatasync``. So only the last record can be
+record holds one batch of changes, written with one ``write`` and one ``fdatasync``. So only the last record can be
 incomplete, after a crash before the sync. Such a record was never acknowledged and is discarded. A damaged record that
 is followed by an intact one was synced and corrupted later. Its content cannot be recovered, and a replica that forgets
 a vote can elect a second leader, so such a log is refused.
@@ -345,7 +345,7 @@ class LogInUse(ConfigurationError):
 
 
 def _document_bytes(state: PersistentState) -> int:
-    """Return the size of the largest document in a state."""
+    """Return the size of the largest version of the replicated data in the snapshot and entries of `state`."""
     committed = state.snapshot.document
     documents = (None if committed is None else committed.document, *(entry.document for entry in state.entries))
     return max(len(document or b"") for document in documents)

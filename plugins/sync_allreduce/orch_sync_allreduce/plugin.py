@@ -17,7 +17,7 @@ def orch_add_options() -> Sequence[Option]:
 
 @hookimpl
 def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
-    """Create the all-reduce strategy, which adds in the dtype that the option `dtype` selects."""
+    """Create the all-reduce strategy, which sums gradients in float32 or bfloat16, as the option `dtype` selects."""
     from orch_sync_allreduce.strategy import AllReduce
 
     strategy = AllReduce()

@@ -11,7 +11,7 @@ This is one step of power iteration per training step. Gradients change slowly, 
 
 **A shard's residual is the error of its own approximation**, M - P (Mᵀ P)ᵀ, whereas the paper's code keeps M - P Qᵀ.
 Both have the same mean over the shards, but the latter also includes the shard's difference from the others. That
-difference grows with the number of steps and cancels only while all residuals exist, and here a death may lose one.
+difference grows with the number of steps and cancels only while all residuals exist, but a dead worker's are lost.
 
 A non-finite gradient changes no state: a GradScaler skips such a step, and it must not affect later ones.
 """
@@ -24,7 +24,7 @@ from orch_core.dataplane import Bucket, Comm, GradientSync, Tensor
 
 
 class PowerSGD(GradientSync):
-    """A strategy that compresses gradient matrices to low rank, with error feedback.
+    """A strategy that sends low-rank approximations of gradients, and adds their error to the next step's gradients.
 
     Args:
         rank: The number of columns of the factors P and Q.

@@ -2,7 +2,7 @@
 
 The rounding is from Alistarh, Grubic, Li, Tomioka and Vojnovic, "QSGD: Communication-Efficient SGD via Gradient
 Quantization and Encoding" (2017): a value between two levels is rounded up with the probability that makes its
-expectation exact. No state is kept between steps, so a death loses nothing.
+expectation exact. No state is kept between steps, so a worker's death loses nothing.
 
 **The integers are summed in transit**, like the floats of other strategies. So the traffic does not grow with the
 number of shards, as it would if every worker received every shard's values. For this all shards use one scale, and

@@ -24,7 +24,7 @@ MIN_MAGNITUDE = torch.finfo(torch.float32).tiny  # zeros are never sent
 
 
 class TopK(GradientSync):
-    """A strategy that sends only the largest entries of each shard's gradient, with error feedback.
+    """A strategy that sends only the largest entries of each shard's gradient, and adds the rest to its next gradient.
 
     Args:
         ratio: The approximate fraction of its entries that each shard sends.
