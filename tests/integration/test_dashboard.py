@@ -116,8 +116,8 @@ def test_the_printed_address_shows_logs_permits_actions_and_outlives_the_job(tmp
         address = printed_address(job)
         assert job.job_file()["token"] not in address
         owner, guest = Tab(page := browser.new_page(), address), Tab(browser.new_page(), page_of(job))
-        victim = members(job.wait_settled(2))[-1]
-        job.wait_step(3)
+        job.wait_settled(2)
+        victim = members(job.wait_step(3))[-1]
         job.kill_worker(victim["id"])
         owner.open()
         expect(page.locator("#script, #sync")).to_have_text(["talks.py", "allreduce"])
@@ -162,7 +162,7 @@ def loss_chart_is_right(tab: Tab, losses: list[float]) -> None:
     page.locator(".card-loss .noUi-handle").press("Home")
     page.wait_for_function(f"{model('smoothed')}.data.ys[0][50] === {losses[50]}")
     page.locator(".card-loss").get_by_role("button", name="Log scale").click()
-    page.wait_for_function(f"{model('chart')}?.y_scale.type === 'LogScale'")
+    page.wait_for_function("[...Bokeh.index.all_views()].some(view => view.model.y_scale?.type === 'LogScale')")
 
 
 @pytest.mark.thorough

@@ -1,5 +1,7 @@
 """A chart may be painted while the browser applies an update of its data."""
 
+import re
+
 import numpy as np
 import panel as pn
 import pytest
@@ -35,7 +37,8 @@ def test_flags_that_leave_a_chart_disappear_without_an_error():
 
     with chromium() as browser:
         tab = Tab(browser.new_page(), "about:blank")
-        tab.page.set_content(file_html(next_plot(), "inline"))
+        page = file_html(next_plot(), "inline")  # with links for any Panel extensions that earlier tests have loaded
+        tab.page.set_content(re.sub(r'<link[^>]* href="https://[^>]*>', "", page))
         tab.page.wait_for_function("() => Bokeh.documents[0]?.is_idle")
         one, none, three, one_again, none_again = (
             tab.page.evaluate(UPDATE_AND_PAINT, dict(next_plot().select_one({"name": "loss:flags"}).data))

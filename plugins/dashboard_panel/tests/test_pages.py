@@ -127,6 +127,7 @@ def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab
     tab.page.get_by_role("button", name="Pause").click()  # the table is drawn anew with each event
     expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
     row = tab.page.locator("#page-overview .events tr.replays", has_text="orch.died").last
+    expect(row).to_be_visible()
     died = row.locator("td").nth(2).inner_text().split()[0]
     row.click()
     expect(tab.page.locator(".incident.here")).to_contain_text(f"{died} was killed")

@@ -148,7 +148,8 @@ class App:
             try:
                 if self._lacks_result():
                     self._show_result()
-                if self._needs_update or not self._pause.value or self._name == "runs":
+                is_incomplete = self._name == "overview" and DETAILS not in self._pages
+                if self._needs_update or is_incomplete or not self._pause.value or self._name == "runs":
                     self._show_header(self._view(self._name))
                     self._needs_update = not self._show_visible_page()
             except Loading:

@@ -37,6 +37,10 @@ class CurveCard(Card):
         self._traces = content
         self._draw()
 
+    def _show_placeholder(self, sentence: str, state: str) -> None:
+        if self._chart is None or state != "loading":  # Bokeh finds no axis ranges for a chart that begins hidden
+            super()._show_placeholder(sentence, state)
+
     def _draw(self, *_: object) -> None:
         if self._traces is None:
             return
