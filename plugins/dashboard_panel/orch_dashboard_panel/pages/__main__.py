@@ -1,9 +1,9 @@
 """The Panel server behind the dashboard's pages: `python -m orch_dashboard_panel.pages JOB_FOLDER SOCKET`.
 
 It listens on a Unix socket in a private folder, and leaves access control to the dashboard. The Runs page of ``/job``
-shows the one job, and that of ``/all`` every job beside it. Only ``/all`` shows the workers' output. The socket appears
-when the server is ready, and the server exits when its standard input closes.
-With ``--read-ahead``, it does most of the work for the first visit of ``/all`` before that.
+shows only the given job, and that of ``/all`` every job in the same parent folder. Only ``/all`` shows the workers'
+output. The socket appears when the server is ready, and the server exits when its standard input closes.
+With ``--read-ahead``, the server preloads the jobs for ``/all`` before it creates the socket.
 """
 
 import asyncio
@@ -53,7 +53,10 @@ def _free_when_closed() -> None:
 
 
 def _read_ahead(snapshot: Snapshot, job: str) -> Selected | None:
-    """Preload all jobs and the curves of `job`. The data stays cached while the caller holds the return value."""
+    """Load all jobs into the cache `snapshot`, and read the training curves of `job`, to speed up the first visit.
+
+    The curves stay cached only while the caller holds the return value.
+    """
     JobTable(lambda _: None)  # imports what Panel imports for its first table
     with suppress(Exception):  # the first visit shows the error
         snapshot.read()
@@ -101,7 +104,11 @@ async def _release_memory_of_visits(server: Any) -> None:
 
 
 def _exit_with_parent(socket: Path) -> None:
-    """Wait until standard input closes, and exit even if a user's panel keeps the main thread busy."""
+    """Exit this process when its standard input closes, which happens when the parent process ends.
+
+    The function first removes the Unix `socket` and its folder. It runs in its own thread, so it works even while a
+    plugin's code blocks the main thread.
+    """
     while os.read(0, 4096):
         pass
     with suppress(OSError):

@@ -39,7 +39,11 @@ logger = logging.getLogger(__name__)
 
 
 class App:
-    """The dashboard in one browser tab. `snapshot` is the cache of jobs that the tab's Runs page may show."""
+    """The dashboard in one browser tab, which shows the job named `job` with the data that `reader` fetches.
+
+    `snapshot` is the cache of jobs that the Runs page may show. `is_owner` is true if the viewer has the job owner's
+    token, which the Logs page requires.
+    """
 
     def __init__(self, reader: Reader, snapshot: Snapshot, job: str, *, is_owner: bool) -> None:
         self._reader, self._job = reader, job
@@ -74,7 +78,7 @@ class App:
         pn.state.on_session_destroyed(lambda _: reader.listeners.difference_update({self._prepare, self._schedule}))
 
     def template(self, scope: str) -> pn.Template:
-        """Return the page template that all pages share. `scope` selects the jobs that the Runs page shows."""
+        """Return the HTML template that all pages share. `scope` is a caption that states which jobs are listed."""
         panes = {"facts": self._facts, "clock": self._clock, "problems": self._problems}
         # A pane that is a root would make Panel load MathJax, which is its largest script.
         roots: dict[str, Any] = {name: pn.Row(one, **STYLE) for name, one in panes.items()} | {"tab": self._tab}
@@ -170,9 +174,9 @@ class App:
         return False not in [self._show_page(name, is_overdue=is_overdue) for name in names]
 
     def _show_result(self) -> None:
-        """Update the next page that does not yet show the job's final state.
+        """Send the ended job's final data to the browser, one dashboard page per call.
 
-        Hidden and paused tabs are updated too, because a tab may stay open after the server exits.
+        Hidden and paused browser tabs are updated too, because they cannot fetch the data once the server has exited.
         """
         name = self._name if self._name in self._unfinished else self._unfinished[0]
         self._show_header(self._view(name))

@@ -51,10 +51,10 @@ class BrowserTab(JSComponent):
 def action_button(label: str, source: Any, path: str, **body: Any) -> pn.widgets.Button:
     """Return a button that asks for confirmation and then sends a POST from the browser to the REST API.
 
-    Set the confirmation prompts with :func:`set_questions`.
+    `path` is the API route, and `body` holds the JSON fields. In both, "{}" stands for the current value of the input
+    widget `source`. Set the confirmation prompts with :func:`set_questions`.
 
-    "{}" stands for the value of the widget `source`. The button has no Python callback, so the API's check of the
-    viewer's token is the only way to act.
+    The button has no Python callback, so a viewer cannot use it to bypass the API's token check.
     """
     button = pn.widgets.Button(label=label, **widget())
     detail = "{ action, value: input.value, questions: cb_obj.origin.tags[0] }"
@@ -65,5 +65,9 @@ def action_button(label: str, source: Any, path: str, **body: Any) -> pn.widgets
 
 
 def set_questions(button: pn.widgets.Button, questions: dict[str, str]) -> None:
-    """Set an action button's confirmation prompt for each value of its widget. The key "" holds the default."""
+    """Set the confirmation prompts of a button that :func:`action_button` has created.
+
+    `questions` maps a value of the button's input widget, such as a worker id, to the prompt for that value. The key ""
+    holds the prompt for all other values.
+    """
     button.tags = [json.dumps(questions)]

@@ -169,7 +169,10 @@ class Page(pn.viewable.Viewer):
         return pn.Column(*cells, css_classes=["cards"], **STYLE)
 
     def refresh(self, job: JobView, tick: int, colors: dict[str, str]) -> bool:
-        """Pass `job`, `tick` and `colors` to :meth:`Card.refresh`, and return whether all cards have their data."""
+        """Update each card whose update is due, and return whether all cards have loaded their data.
+
+        `job` has the newest data, `tick` counts half seconds, and `colors` are the colors of the viewer's theme.
+        """
         loaded = [card.refresh(job, tick, colors) for card in self._cards]
         return all(loaded)
 

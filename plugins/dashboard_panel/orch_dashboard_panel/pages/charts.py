@@ -1,6 +1,7 @@
-"""Cards with a Bokeh chart: lines, or horizontal bars in named rows.
+"""Dashboard cards that show a Bokeh line chart or horizontal bar chart.
 
-The plots are made of Bokeh's models, because `figure` creates three glyphs for each one and makes a visit slower.
+The plots use low-level `bokeh.models`. The usual `bokeh.plotting.figure` creates three variants of every glyph, which
+would slow down page loading.
 """
 
 import pickle

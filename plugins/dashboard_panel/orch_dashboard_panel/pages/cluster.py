@@ -1,4 +1,7 @@
-"""The Cluster page: workers, coordinators, shards, views and connectivity, and the buttons that drain and scale."""
+"""The Cluster page: workers, coordinators, shards, membership changes and network connectivity.
+
+The page also has buttons that remove or replace a worker, and that change the number of workers.
+"""
 
 from collections.abc import Mapping
 

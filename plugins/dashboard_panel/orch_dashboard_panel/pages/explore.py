@@ -83,7 +83,11 @@ def result(job: JobView, query: str) -> Lines:
 
 
 def exports(query: str) -> Html:
-    """Return download links for the first PromQL selector in `query`, because an export accepts only a selector."""
+    """Return HTML links that download the data behind the PromQL `query` as JSON or CSV.
+
+    The export API cannot evaluate expressions, so the links use only the query's first metric name and its label
+    filters.
+    """
     match = urlencode({"match": found[0] if (found := SELECTOR.search(query)) else query})
     paths = {"JSON": f"export?format=json&{match}", "CSV": f"export?format=csv&bom=true&{match}"}
     paths |= {"Steps as CSV": "steps?bom=true", "Everything as JSON": "export?format=json"}
@@ -104,12 +108,12 @@ def catalogue(job: JobView) -> pd.DataFrame:
 
 
 def _logged_name(job: JobView, query: str) -> str | None:
-    """Return the name of the logged value or evaluation that `query` names, if there is one."""
+    """Return the full name of the script's training or evaluation metric called `query`, or None if there is none."""
     return next((name for name in (query, EVALUATED + query) if name in training.logged_names(job)), None)
 
 
 def _selector(logged: str) -> str:
-    """Return the PromQL selector of a logged value."""
+    """Return the PromQL selector for the metric that the training script logs under the name `logged`."""
     if logged == "loss":
         return "orch_train_loss_ratio"
     kind = "evaluated" if logged.startswith(EVALUATED) else "logged"

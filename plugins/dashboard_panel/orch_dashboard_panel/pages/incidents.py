@@ -171,9 +171,9 @@ def _recoveries(job: JobView) -> dict[Any, Json]:
 
 @shared
 def _chosen(job: JobView) -> tuple[Json, Json]:
-    """Return the incident to show in detail, and its recovery.
+    """Return the incident to show in detail, and the timings of the recovery from it. A missing item is {}.
 
-    The URL selects an incident by its id or trace id. The default is the newest incident that has a recovery, or else
+    The URL selects an incident by its id or trace id. The default is the newest incident with recovery timings, or else
     the newest incident.
     """
     found = [(one, _recoveries(job).get(one["id"], {})) for one in job.history["incidents"]]

@@ -20,7 +20,7 @@ NEEDS_OWNER: Final = (
 
 
 class Logs(Page):
-    """The page of the workers' output. A viewer without the owner's token gets only an explanation."""
+    """The page that shows the workers' output to the job's owner. Other viewers see a notice that access is denied."""
 
     def __init__(self, *, is_owner: bool) -> None:
         if not is_owner:

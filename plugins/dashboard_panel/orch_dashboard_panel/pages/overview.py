@@ -39,7 +39,8 @@ class Overview(Page):
 class OverviewDetails(Page):
     """The lower part of the Overview page. The plugins' cards, `added`, come last.
 
-    A tab receives this part after it has painted the top, because a browser shows nothing until all charts are built.
+    A browser shows nothing until it has built all the charts that it has received. This part is therefore sent only
+    after the browser has displayed the top part.
     """
 
     def __init__(self, *added: Card) -> None:

@@ -1,7 +1,7 @@
-"""The shared reader that polls the dashboard for the data that visible cards have recently requested.
+"""The shared reader that polls the dashboard server for the data that visible cards have recently requested.
 
-Each result replaces the previous one. So a tab that has been open for a day shows the same as a new one, and needs no
-more memory.
+Each response replaces the cached one instead of being appended to it. A browser tab that has been open for a day
+therefore shows the same data as a new tab, and needs no more memory.
 """
 
 import asyncio
@@ -43,7 +43,10 @@ class Reader:
         self._has_result = False
 
     def view(self, period_s: float, choice: str = "", zone: tzinfo = UTC) -> JobView:
-        """Return the newest `JobView`. Viewers that pass the same arguments share the object and its cached results."""
+        """Return a `JobView` of the last `period_s` seconds, which all viewers with the same arguments share.
+
+        `choice` is the item selected in the URL, such as "3" in ``#incidents/3``. `zone` is the viewer's time zone.
+        """
         return self._views.setdefault((period_s, choice, zone), JobView(self._result, period_s, choice, zone))
 
     def has_result(self) -> bool:

@@ -1,6 +1,7 @@
 """The zoomable chart of training curves, which both the Overview and the Runs page show.
 
-The plot is made of Bokeh's models, because `figure` creates three glyphs for each one and makes a visit slower.
+The plot uses low-level `bokeh.models`. The usual `bokeh.plotting.figure` creates three variants of every glyph, which
+would slow down page loading.
 """
 
 from collections.abc import Iterator, Sequence
@@ -43,7 +44,8 @@ def smoothing_slider(value: float = SMOOTHING) -> pn.widgets.FloatSlider:
 class Chart:
     """A zoomable chart of training curves, drawn by :meth:`show`.
 
-    `axis` is the kind of x axis, and `name` identifies the chart's Bokeh models in the browser.
+    `axis` selects the x axis: "step", "elapsed" (training time) or "clock" (time of day). `is_log` makes the y axis
+    logarithmic, and `name` identifies the chart's Bokeh models in the browser.
     """
 
     def __init__(self, name: str, axis: str, *, is_log: bool, height: int = 270) -> None:
@@ -59,7 +61,10 @@ class Chart:
         self.pane = pn.pane.Bokeh(self._plot, margin=0, sizing_mode="stretch_width")
 
     def show(self, traces: Sequence[Trace], smoothing: float) -> None:
-        """Draw `traces`, and keep the viewer's zoom. Evaluations are never smoothed."""
+        """Draw the curves `traces`, and keep the viewer's zoom.
+
+        `smoothing` is the strength of the moving average, from 0 to 1. Evaluation metrics are never smoothed.
+        """
         self._lines = [(one, drawable(smoothed(one.y, one.window(smoothing)), is_log=self.is_log)) for one in traces]
         if not self.is_log:  # otherwise a constant of 0.0003 would get an axis from -1 to 1
             sizes = (float(np.nanmax(abs(y[:1]), initial=0)) for _, y in self._lines)
@@ -127,7 +132,10 @@ class Chart:
 
 
 def _mark_rows(trace: Trace, y: Floats) -> Iterator[tuple[Any, ...]]:
-    """Yield the data rows for the event markers of `trace`. Checkpoints are frequent, so their markers are small."""
+    """Yield a row of Bokeh data for each event marker, such as a failure, on the curve `trace`.
+
+    `y` holds the curve's smoothed values, on which the markers are placed.
+    """
     places, known = [mark.x for mark in trace.marks], np.isfinite(y)
     heights = np.interp(places, trace.x[known], y[known]) if known.any() else np.full(len(places), np.nan)
     for mark, height in zip(trace.marks, heights, strict=True):

@@ -77,9 +77,9 @@ def _searched(job: Job) -> str:
 
 
 def _frame(jobs: Sequence[Job], metrics: Sequence[str], zone: tzinfo) -> tuple[pd.DataFrame, dict[str, str]]:
-    """Return the table's data and column titles.
+    """Return a data frame with one row per job, and a dict that maps its column names to HTML titles.
 
-    Metric names appear only in the titles, which Tabulator renders as HTML.
+    The columns include the last and best values of `metrics`, and the start time in the time zone `zone`.
     """
     columns: dict[str, Any] = {
         "job": [job.name for job in jobs],

@@ -51,9 +51,10 @@ def compare(*jobs: str, home: Home = None) -> pn.viewable.Viewable:
 
 
 class RunsPage(pn.viewable.Viewer):
-    """One viewer's Runs page for the jobs in `snapshot`.
+    """One viewer's Runs page, which compares the training curves of the jobs in the cache `snapshot`.
 
-    In a server it keeps its state in the URL, which takes precedence over `selected`.
+    `selected` names the jobs that are selected initially. When a server hosts the page, the viewer's choices are stored
+    in the URL, and jobs named in the URL override `selected`.
     """
 
     def __init__(self, snapshot: Snapshot, selected: Sequence[str], zone: tzinfo = UTC) -> None:

@@ -39,7 +39,10 @@ class Trace:
     marks: Sequence[TraceMark] = ()
 
     def window(self, smoothing: float) -> int:
-        """Return the odd number of points to average, from one at `smoothing` 0 to a fifth of the curve at 1."""
+        """Return the size of the moving-average window for this curve, which is always odd.
+
+        The size grows from one value at `smoothing` 0 to a fifth of the curve's length at `smoothing` 1.
+        """
         return 1 if self.is_evaluation else int(max(1, len(self.y) / 5) ** smoothing) // 2 * 2 + 1
 
 
@@ -68,7 +71,10 @@ class Selected:
         return Trace(self.job.name, x, curve.value, self.color, metric.startswith(EVALUATED), marks)
 
     def x(self, axis: str, step: ArrayLike, time: ArrayLike) -> Floats:
-        """Return the positions of points on `axis`: steps, seconds of training, or Unix time in milliseconds."""
+        """Convert the step numbers `step` or Unix times `time` of logged values to x coordinates.
+
+        Depending on `axis`, the coordinates are steps, seconds of training, or Unix times in milliseconds.
+        """
         if axis == STEP:
             return np.asarray(step, np.float64)
         at = np.asarray(time, np.float64)
@@ -91,10 +97,11 @@ def drawable(values: Floats, *, is_log: bool) -> Floats:
 
 
 def smoothed(values: Floats, size: int) -> Floats:
-    """Return the moving average over an odd number `size` of values. Values that are not finite stay gaps.
+    """Return the moving average over an odd number `size` of values. Values that are not finite become NaN.
 
-    The window is centered, because an average of earlier values lags behind a falling loss. At the start, where a loss
-    falls steeply, the window shrinks. The newest points follow a straight line that is fitted to the last window.
+    The window is centered, because a trailing average would lag behind a falling loss. A centered window does not fit
+    at the ends of the curve. At the start, the window therefore shrinks, and at the end, the result follows a straight
+    line fitted to the last `size` values.
     """
     result = drawable(values, is_log=False)
     known = values[np.isfinite(values)]
@@ -113,8 +120,9 @@ def smoothed(values: Floats, size: int) -> Floats:
 def _window_sums(values: Floats, size: int) -> Floats:
     """Return the sum of every `size` consecutive values, in linear time.
 
-    Each window is the end of one block and the start of the next. Differences of one running sum would be simpler, but
-    a single spike of 1e20 would then round all later values away.
+    The values are split into blocks of `size`, so each sum is a suffix sum of one block plus a prefix sum of the next.
+    A single cumulative sum would be simpler, but after a spike such as 1e20 it would lose all later values to
+    floating-point rounding.
     """
     blocks = np.pad(values, (0, size - len(values) % size)).reshape(-1, size)
     sums = blocks[:-1, ::-1].cumsum(1)[:, ::-1]
@@ -123,7 +131,10 @@ def _window_sums(values: Floats, size: int) -> Floats:
 
 
 def outline(values: Floats, rows: NDArray[np.intp], limit: int) -> NDArray[np.intp]:
-    """Downsample `rows` to about `limit`, keeping each interval's minimum and maximum so that no spike is lost."""
+    """Downsample a curve by choosing about `limit` of `rows`, which are indices into `values`.
+
+    The indices are split into equal groups. Each group's minimum and maximum are kept, so that no spike is lost.
+    """
     if len(rows) <= limit:
         return rows
     size = -(-2 * len(rows) // limit)

@@ -23,9 +23,9 @@ class Snapshot:
         self._due_at = time.monotonic() + FRESH_S
 
     def follow(self, show: Callable[[], None]) -> None:
-        """Reload the jobs if a refresh is due, and call `show`.
+        """Reload the jobs from disk if a refresh is due, and call `show` to redraw the viewer's page.
 
-        The more CPU time these two operations take, the later the next refresh happens.
+        To limit CPU use, the next refresh is postponed in proportion to the CPU time that this call takes.
         """
         began = time.thread_time()
         if time.monotonic() >= self._due_at:

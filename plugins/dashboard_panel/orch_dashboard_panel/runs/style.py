@@ -1,7 +1,8 @@
-"""The look of widgets and charts, including those of plugins.
+"""The styles of widgets and charts, including those of plugins.
 
-Widgets take their colors from the dashboard's CSS variables, and charts use colors that suit both themes. So the theme
-changes without the server. The fallbacks in `widgets.css` apply in a notebook.
+Widgets take their colors from the dashboard's CSS variables, and charts use colors that suit both the light and the
+dark theme. The browser can therefore switch themes without contacting the server. A notebook lacks those variables, so
+`widgets.css` provides fallback colors.
 """
 
 from pathlib import Path

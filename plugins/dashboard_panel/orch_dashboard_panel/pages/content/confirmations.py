@@ -12,7 +12,7 @@ MAY_PAUSE = "If the script saves or logs only on the main worker, training pause
 
 
 def for_removal(job: JobView) -> dict[str, str]:
-    """Return the confirmation prompts of the Remove button, by worker. The key "" holds the default prompt."""
+    """Return the Remove button's confirmation prompts by worker id, with the default prompt under the key ""."""
     question, left, least = (
         "Remove {} from the job?",
         (job.status.get("wanted") or 1) - 1,

@@ -42,7 +42,7 @@ def workers_of(event: Json) -> list[str]:
 
 @shared
 def views(job: JobView) -> list[View]:
-    """Return the membership views of all runs, oldest first. Views with unknown members are omitted."""
+    """Return every change of the job's worker membership, oldest first, except those whose workers are unknown."""
     found = [
         (e["at_s"], workers_of(e), e["attributes"].get("orch.cause"))
         for e in job.fetch("events", EventKind.VIEW.log_name)
@@ -54,9 +54,9 @@ def views(job: JobView) -> list[View]:
 
 
 def incident_of(job: JobView, event: Json) -> Json | None:
-    """Return the incident that an event belongs to.
+    """Return the incident in the job's history that `event` belongs to, or None.
 
-    An event received as telemetry names only the affected processes, not the incident.
+    An event received as telemetry has no incident id, so it is matched by its worker, membership view number or time.
     """
     name, at_s, attributes = event["name"], event["at_s"], event["attributes"]
     if "orch.run" in attributes:

@@ -134,7 +134,10 @@ class JobView:
         return self.status.get("progress") or {"state": None}
 
     def metric(self, name: str) -> list[Line]:
-        """Return the series of the metric `name`. In a large job, a summary replaces the series of single workers."""
+        """Return the time series of the metric `name`, one for each combination of labels.
+
+        With more than 64 workers, summary statistics replace the series of individual workers, hosts and devices.
+        """
         if self.is_large and name.startswith(SUMMARIZED):
             name = f"orch.summary.{name}"
         return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch("series", name, self._period_s)]
@@ -180,14 +183,15 @@ def shared(function: F) -> F:
 
 
 def current(job: JobView, metric: str) -> list[Line]:
-    """Return the series of a metric whose newest value is not outdated."""
+    """Return the time series of `metric` that have received a sample in the last `FRESH_S` seconds."""
     return [line for line in job.metric(metric) if job.now_s - line.x[-1] < FRESH_S]
 
 
 def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemetry of this period is stored.") -> str:
-    """Return the message for a card that is empty for lack of telemetry.
+    """Return the message that explains why a card has no telemetry to show.
 
-    If the job is running and sends telemetry, the message is `otherwise`.
+    If telemetry is disabled or has never arrived, the message states that cause. In all other cases it is `if_over` for
+    an ended job, and `otherwise` for a running job.
     """
     return {
         "off": "Not measured: the job was started without --dashboard.",
@@ -196,12 +200,19 @@ def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemet
 
 
 def no_script_data_reason(job: JobView, what: str, otherwise: str) -> str:
-    """Return the message for a card that has no data from the training script, as under `orch torchrun`."""
+    """Return the message that explains why a card has no data from the training script.
+
+    Under `orch torchrun`, the message states that orch cannot see the data named by `what`, such as "loss". For an
+    ordinary job, the message is `otherwise`.
+    """
     return f"orch {job.status['mode']} does not see the script's {what}." if job.status.get("mode") else otherwise
 
 
 def no_workers_reason(job: JobView, otherwise: str = "The job has not reported any workers yet.") -> str:
-    """Return the message for a card that has no current workers to show."""
+    """Return the message that explains why a card has no workers to show.
+
+    The message is `otherwise` unless the job has ended or its leading coordinator is unreachable.
+    """
     if job.is_over:
         return "The job is over: its workers have ended."
     return "Unknown, because no leader answers." if job.status.get("stale") else otherwise

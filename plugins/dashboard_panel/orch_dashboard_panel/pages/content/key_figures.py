@@ -117,7 +117,10 @@ def _incidents(job: JobView) -> Html:
 
 
 def _checkpoint(job: JobView) -> Html:
-    """Return the age of the newest checkpoint, which is the work that would be lost if all workers died."""
+    """Return the HTML tile with the newest checkpoint's age, or with its step if the job has ended.
+
+    The age shows how much training would be lost if all workers died now.
+    """
     written = (job.history["checkpoints"] or [{}])[-1]
     if not (newest := job.status.get("checkpoint") or written):
         note = "unknown" if not job.history["counts"] else "none" if job.is_over else "none yet"

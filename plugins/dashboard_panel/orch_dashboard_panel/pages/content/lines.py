@@ -41,9 +41,9 @@ class Lines:
         return low if self.from_zero and low == 0 else low - 0.1 * room, high + room * (0.48 if self.flags else 0.12)
 
     def dots(self) -> list[tuple[float, float, str]]:
-        """Return the isolated points and their colors.
+        """Return (x, y, color) for each data point that has no neighbor to which a line could connect it.
 
-        A line cannot show a single point, so these are drawn as dots.
+        The chart draws these points as dots, because they would otherwise be invisible.
         """
         found = []
         for line in self.lines:
@@ -57,9 +57,9 @@ class Lines:
 def over_time(
     job: JobView, lines: Iterable[Line], absent: str = "There are no values in this period.", **options: Any
 ) -> Lines:
-    """Return a line chart over the selected time range. Raises Missing if the chart would be empty.
+    """Return a chart of `lines` over the time range that the viewer has selected.
 
-    `options` are passed to `Lines`.
+    `options` are passed to `Lines`. Raises Missing with the message `absent` if the chart would be empty.
     """
     clipped = [line for one in lines if np.isfinite((line := _clipped(one, job.start_s)).y).any()]
     if not clipped:
@@ -79,10 +79,10 @@ def thinned(line: Line) -> Line:
 
 
 def _clipped(line: Line, start_s: float) -> Line:
-    """Drop the points before `start_s`, and break the line with NaN at each gap.
+    """Drop the samples before the time `start_s`, and insert NaN to break the line where data is missing.
 
-    A gap is an interval between two points that is much longer than the neighboring intervals. Slow steps and
-    downsampled data therefore cause no gaps.
+    Only an interval between samples that is much longer than the neighboring intervals breaks the line. Evenly spaced
+    samples therefore stay connected, however far apart they are.
     """
     x, y = np.asarray(line.x, float), np.asarray(line.y, float)
     x, y = x[x >= start_s], y[x >= start_s]
@@ -96,7 +96,10 @@ def _clipped(line: Line, start_s: float) -> Line:
 
 
 def merged(series: Iterable[Line], naming: Naming) -> list[Line]:
-    """Merge series that have the same name, such as the series of a worker and of its replacements."""
+    """Merge time series that have the same name, such as the series of a worker and of its replacements.
+
+    `naming` computes the name of a series from its labels.
+    """
     groups, found = defaultdict(list), []
     for line in series:
         groups[naming(line.labels)].append(line)
@@ -117,9 +120,10 @@ def rate(counter: Line) -> Line:
 
 
 def total_rate(counters: Sequence[Line], min_s: float) -> Line:
-    """Return the increase per second of the sum of `counters`, which report at different times.
+    """Return the increase per second of the sum of `counters`, averaged over time buckets of at least `min_s` seconds.
 
-    Adding their mean rates would overestimate throughput when other workers take over a dead worker's samples.
+    The increases are summed first, and then divided by the time. Summing each counter's own mean rate would
+    overestimate the total, because a worker that died early in a bucket would count for the whole bucket.
     """
     if not (counters := [replace(c, x=c.x[c.y > 0], y=c.y[c.y > 0]) for c in counters if (c.y > 0).sum() > 1]):
         return Line("", np.empty(0), np.empty(0))
@@ -138,17 +142,18 @@ def total_rate(counters: Sequence[Line], min_s: float) -> Line:
 
 
 def _bucket_s(period_s: float, min_s: float) -> float:
-    """Return the width in seconds of the time buckets over which a chart averages, at least `min_s`.
+    """Return the width in seconds, at least `min_s`, of the averaging buckets of a chart that spans `period_s`.
 
-    Rounding up to a power of two keeps the buckets stable while the chart's period grows.
+    The width is rounded up to a power of two, so that it rarely changes while the chart's time range grows.
     """
     return max(min_s, float(2 ** np.ceil(np.log2(max(1, period_s) / BUCKETS))))
 
 
 def bucketed(lines: Sequence[Line], min_s: float) -> tuple[Floats, Floats]:
-    """Average each line over time buckets, and return the times of the nonempty buckets and the means.
+    """Average each line over time buckets that are at least `min_s` seconds wide.
 
-    The means have the shape (lines, buckets), with NaN where a line has no value.
+    Return the times of the nonempty buckets, and the means. The means have the shape (lines, buckets), with NaN where a
+    line has no value.
     """
     x, y = (np.concatenate([[], *(getattr(line, axis) for line in lines)]) for axis in "xy")
     owners, known = np.repeat(np.arange(len(lines)), [len(line.x) for line in lines]), np.isfinite(y)
@@ -163,7 +168,7 @@ def bucketed(lines: Sequence[Line], min_s: float) -> tuple[Floats, Floats]:
 
 
 def extremes(lines: Sequence[Line]) -> Sequence[Line]:
-    """Reduce more than LINES_LIMIT lines to their lowest, median and highest values."""
+    """Replace more than `LINES_LIMIT` chart lines with three: their minimum, median and maximum at each time."""
     if len(lines) <= LINES_LIMIT:
         return lines
     x, means = bucketed(lines, 1.0)
@@ -188,7 +193,11 @@ def direction(labels: Mapping[str, str]) -> str:
 
 @shared
 def of_metric(job: JobView, metric: str, naming: Naming = process, factor: float = 1.0) -> Lines:
-    """Return the chart of a metric, or of its rate for an I/O counter. For a large job, plot summary statistics."""
+    """Return the chart of a metric, or of its rate for an I/O counter, with all values multiplied by `factor`.
+
+    `naming` computes a line's name from the labels of its time series. With many workers, the chart shows summary
+    statistics, such as the median, instead of one line per worker.
+    """
     series = job.metric(metric)
     if any("stat" in line.labels for line in series):
         shown = _summary(series, job.fetch("hosts")["highest"].get(metric))

@@ -45,7 +45,10 @@ def pixels(label: str) -> float:
 
 
 def placed(markers: Sequence[Marker], start_s: float, end_s: float, width: int) -> dict[Marker, tuple[int, str]]:
-    """Lay out the marker labels in a chart of `width` pixels. Return the row and alignment of each label that fits."""
+    """Place the labels of event markers without overlap, and return the row and alignment of each label that fits.
+
+    The chart is `width` pixels wide, and spans the times from `start_s` to `end_s`.
+    """
     taken: list[list[tuple[float, float]]] = [[] for _ in range(ROWS)]
     found = {}
     for marker in sorted(markers, key=lambda one: (one.rank, -one.at_s)):

@@ -88,7 +88,10 @@ def shares(parts: Iterable[tuple[str, str, float]]) -> Html:
 
 
 def link(selector: str, route: str, *children: object) -> Html:
-    """Return a link to a page. Panel would take an address that begins with "#" for a CSS selector, and fail."""
+    """Return an HTML link to the dashboard page `route`. `selector` is the tag and CSS class, such as "a.title".
+
+    The URL begins with "./#", because Panel misreads a URL that begins with "#" as a CSS selector and fails.
+    """
     return el(selector, *children, href=f"./#{route}", data_route=route)
 
 
@@ -101,12 +104,19 @@ def remedy(text: str | None) -> Html:
 
 
 def figure(label: str, amount: str, note: str, *, warns: bool = False, spark: str = "") -> Html:
-    """Return the HTML for one headline statistic. In `amount`, a space separates the value from its unit."""
+    """Return the HTML tile for one headline statistic, such as the throughput.
+
+    `amount` is the value and its unit, separated by a space, and `note` is a caption. `warns` highlights the tile as a
+    warning, and `spark` is the SVG of a sparkline.
+    """
     value, _, unit = amount.partition(" ")
     selector = "div.figure" + ".drawn" * bool(spark) + ".warns" * bool(warns)
     return el(selector, el("label", label), bold(value), el("em", unit), el("p", note), spark)
 
 
 def action(label: str, path: str, method: str = "POST", **body: Any) -> Html:
-    """Return a button with which the browser itself calls the REST API, which checks the viewer's token."""
+    """Return an HTML button that sends a request with the JSON fields `body` to the REST API route `path`.
+
+    The browser sends the request directly, so the API checks the viewer's own token.
+    """
     return el("button.small", label, data_action=json.dumps({"path": path, "method": method, "body": body}))

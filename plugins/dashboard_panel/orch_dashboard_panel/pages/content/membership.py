@@ -1,6 +1,7 @@
-"""The membership timeline: a row per slot and coordinator that shows presence, leadership and network partitions.
+"""The timeline that shows when each worker and coordinator was present, was the leader or was unreachable.
 
-The workers' rows come from the job's history, and the coordinators' from telemetry. Nothing is drawn between runs.
+A worker and its replacements share one row. The workers' rows come from the job's history, and the coordinators' rows
+from telemetry. The time between a stop and a resume stays blank.
 """
 
 import math
@@ -69,7 +70,11 @@ def lanes(job: JobView) -> Bars:
 
 
 def _chosen(job: JobView, members: Sequence[Interval], cuts: Sequence[Interval]) -> tuple[list[str], str]:
-    """Select the workers to show in the timeline. A large job shows only slots that were empty or unreachable."""
+    """Return the names of the worker rows to show in the timeline, and a caption if any rows are omitted.
+
+    `members` holds the workers' periods of presence and absence, and `cuts` the periods of network partitions. Workers
+    that were absent or unreachable have priority. A job with more than 64 workers shows only such workers.
+    """
     slots = {interval.row for interval in members}
     affected = [interval for interval in (*members, *cuts) if interval.state != "member" and interval.row in slots]
     ranked = [
@@ -81,7 +86,7 @@ def _chosen(job: JobView, members: Sequence[Interval], cuts: Sequence[Interval])
 
 
 def _members(job: JobView, run: Json) -> Iterator[Interval]:
-    """Yield the timeline intervals in which each worker was a member, or its slot was empty after a failure."""
+    """Yield the periods of `run` in which each worker took part in the job, or had failed and was not yet replaced."""
     end_s = history.end_of(job, run)
     losses = [one for one in job.history["incidents"] if one["run"] == run["number"] and one["kind"] in history.LOSSES]
     lost = {who: one["at"] for one in losses for who in one["workers"]}
@@ -102,7 +107,7 @@ def _members(job: JobView, run: Json) -> Iterator[Interval]:
 
 
 def _interruptions(job: JobView, intervals: Sequence[Interval]) -> Iterator[Interval]:
-    """Yield the periods in which a member did not train, or in which nothing was known about it."""
+    """Yield the parts of the workers' membership `intervals` in which training paused or a worker sent no reports."""
     ends = [event for event in job.events if event["name"] in PAUSE_ENDS and event["at_s"] > job.start_s]
     pauses = [("paused", end["at_s"] - end["attributes"].get("orch.took_s", 0), end["at_s"]) for end in ends]
     if job.progress["state"] == "stalled":
@@ -122,9 +127,10 @@ def _cuts(job: JobView) -> Iterator[Interval]:
 
 
 def _coordinators(job: JobView, run: Json) -> Iterator[Interval]:
-    """Yield the timeline intervals of the coordinators.
+    """Yield the periods of `run` in which each coordinator was running, leading, not reporting or down.
 
-    A gap in telemetry counts as an absence only after an incident, because a busy process also exports nothing.
+    A gap in telemetry does not prove that a coordinator was down, because an overloaded process also sends nothing. A
+    coordinator is therefore shown as down only if the job's history records its loss.
     """
     end_s = history.end_of(job, run)
     present = () if job.is_over or run["ended_at"] else job.status.get("coordinators") or ()
@@ -155,6 +161,9 @@ def _by_coordinator(job: JobView, metric: str) -> dict[str, Line]:
 
 
 def _stretches(times: Floats, keys: Floats) -> list[tuple[float, float, float]]:
-    """Return the start time, end time and key of each sequence of consecutive equal `keys`."""
+    """Group consecutive samples that have equal keys, and return each group's first time, last time and key.
+
+    Sample i has the time `times[i]` and the key `keys[i]`, such as a Raft term.
+    """
     first, last = np.diff(keys, prepend=np.nan) != 0, np.diff(keys, append=np.nan) != 0
     return [*zip(times[first].tolist(), times[last].tolist(), keys[first].tolist(), strict=True)]

@@ -39,7 +39,7 @@ ANSWERS: Final = {True: colored("yes", "ok"), False: colored("no", "bad"), None:
 
 @shared
 def shown_workers(job: JobView) -> list[Json]:
-    """Return the current workers to list in the table. For a large job, return only the selected host's workers."""
+    """Return the workers to list in the Workers table. With more than 64, list only those of the selected host."""
     found, host = [] if job.is_over else job.status.get("workers") or [], job.is_large and _chosen_host(job)
     return [one for one in found if one["host"] == host] if job.is_large else found
 

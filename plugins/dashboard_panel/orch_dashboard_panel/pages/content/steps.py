@@ -20,11 +20,12 @@ NO_STEP: Final = "No step has been reported recently."
 
 
 class Steps:
-    """The durations of the phases of training steps, as arrays of shape (steps, workers).
+    """The durations of the phases of recent training steps, as arrays of shape (steps, workers).
 
-    The input comes from `Store.phase_columns`.
+    `columns` comes from `Store.phase_columns`. It has one column per measured phase, with the start time, end time,
+    step, worker code and phase code. `names` maps the codes to names.
 
-    The arrays have NaN where a worker has not reported a step.
+    Where a worker has not reported a step, its start and end times are NaN, and its phase durations are 0.
     """
 
     def __init__(self, columns: Floats, names: Mapping[int, str]) -> None:
@@ -59,7 +60,10 @@ def newest(job: JobView) -> Steps:
 
 
 def slowest(job: JobView, workers: Iterable[str]) -> tuple[list[str], str]:
-    """Return the slots of the slowest `workers`, at most ROWS_LIMIT, and a caption if any workers are omitted."""
+    """Choose the slowest `workers`, at most `ROWS_LIMIT`, as the rows of a chart.
+
+    Return the row names, such as "w2", and a caption if any workers are omitted.
+    """
     rows = sorted({*map(slot, workers)}, key=natural)
     if len(rows) <= ROWS_LIMIT:
         return rows, f"a sample of {len(rows)} workers" if job.is_large else ""

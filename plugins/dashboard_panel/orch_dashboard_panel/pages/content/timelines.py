@@ -56,7 +56,11 @@ def reporter(span: Span) -> str:
 
 
 def timeline(job: JobView, phases: Any, spans: Sequence[Span], start_s: float, end_s: float, absent: str) -> Bars:
-    """Return a timeline chart of the step `phases` from `Store.phase_columns` and of the recoveries in `spans`."""
+    """Return a chart of each worker's step phases and failure recoveries between the times `start_s` and `end_s`.
+
+    `phases` holds the phase timings from `Store.phase_columns`, and `spans` the trace spans of the recoveries. Raises
+    Missing with the message `absent` if the time range contains no phase.
+    """
     columns, names = phases
     columns = columns[:, (columns[1] >= start_s) & (columns[0] <= end_s)]
     rows, note = slowest(job, (names[code] for code in np.unique(columns[3])))

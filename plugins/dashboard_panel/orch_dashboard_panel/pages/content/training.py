@@ -42,7 +42,10 @@ def logged_names(job: JobView) -> list[str]:
 
 @shared
 def logged(job: JobView, name: str, by_step: bool) -> Lines:
-    """Return the chart of a logged metric. On a time axis, newer points from telemetry extend the recorded curve."""
+    """Return the chart of the metric that the script logs as `name`, with steps or time on the x axis.
+
+    The values come from the job's curve files. A chart by time also includes newer values received as telemetry.
+    """
     curve, live = job.curves.get(name), reported(job).get(name)
     x, y = (np.empty(0), np.empty(0)) if curve is None else (curve.time, curve.value)
     if by_step and curve is not None:

@@ -62,7 +62,7 @@ def listed(names: Sequence[object], limit: int = 6) -> str:
 
 
 def slot(worker: str) -> str:
-    """Return the slot name of a worker id, for example "w2" for "w2.3"."""
+    """Return the part of a worker id that the worker shares with its replacements, for example "w2" for "w2.3"."""
     return worker.partition(".")[0]
 
 
