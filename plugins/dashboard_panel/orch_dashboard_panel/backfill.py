@@ -1,8 +1,8 @@
 """A background task that fills gaps in the dashboard's telemetry from the files in the job's folder.
 
-If the job sends no telemetry to this dashboard, all curves and events come from the folder. Otherwise the folder
-provides the runs before a resume and the gaps in the curves. Missing events of an ended job are added too, because a
-dashboard that is killed with its job loses its last seconds.
+If the job sends no telemetry to this dashboard, all training curves (such as the loss) and events come from the folder.
+Otherwise the folder provides only the data from before the job was resumed, and values missing from the curves. Missing
+events of an ended job are added too, because a dashboard that was killed with its job could not save the last events.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 async def run(board: DashboardState) -> None:
-    """Load missing curves and events from the job's folder into the dashboard's store, until the job ends."""
+    """Load missing training curves and events from the job's folder into the dashboard `board`, until the job ends."""
     job, deadline = board.job, time.monotonic() + TELEMETRY_TIMEOUT_S
 
     def is_awaiting_telemetry() -> bool:
@@ -90,5 +90,8 @@ async def _add_events(board: DashboardState, until_s: float = math.inf) -> None:
 
 
 def _reload(board: DashboardState) -> None:
-    """Notify viewers that they must reload their data, because the live stream carries only new points."""
+    """Make connected browsers reload their data after past metric samples or events were added to the store.
+
+    The live stream carries only new samples, so the browsers would otherwise miss the additions.
+    """
     board.feed.send("backfill", dict)

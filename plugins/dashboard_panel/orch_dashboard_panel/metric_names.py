@@ -61,10 +61,10 @@ def plain(name: str) -> str:
 
 
 def labels_of(resource: Mapping[str, str], point: Mapping[str, str]) -> Labels:
-    """Merge the attributes of a resource and of a data point into labels. The point's attributes take precedence.
+    """Build Prometheus labels from the attributes of a sending process (`resource`) and of a metric sample (`point`).
 
-    If the resource has an instance id, attributes that can change with each start, such as the pid, are omitted, so
-    that a restarted process continues the same series.
+    The sample's attributes take precedence. If an instance id identifies the process, attributes that can change with
+    each start, such as the pid, are omitted. A restarted process thus keeps its labels and continues the same series.
     """
     left_out = _VOLATILE_PREFIXES if "service.instance.id" in resource else ()
     labels = {_RESOURCE.get(key, plain(key)): value for key, value in resource.items() if not key.startswith(left_out)}

@@ -1,6 +1,7 @@
-"""Spelling hints for selectors, because an empty export or a rule that never fires would look like a valid result.
+"""Hints for misspelled metric and label names in PromQL queries.
 
-A metric that orch can send but has not sent yet is not a mistake: there is no recovery before the first failure.
+Without a hint, a typo would silently give an empty export or an alert that never fires. A known metric without data is
+not reported as a typo. For example, recovery durations exist only after the first failure.
 """
 
 import difflib
@@ -72,7 +73,10 @@ def _metric_names(expression: Expression) -> set[str]:
 
 
 def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
-    """Return a sentence that explains why `matchers` select nothing, or "" if the metric has just not been sent yet."""
+    """Return a sentence that explains why the PromQL name and label conditions `matchers` select no series in `store`.
+
+    Return "" if the metric name is valid but the job has not sent that metric yet.
+    """
     with store.lock:
         series = list(store.series.values())
     for matcher in (one for one in matchers if one.label == NAME and one.operator == "="):

@@ -57,9 +57,10 @@ class Summaries:
         self.highest: dict[str, str] = {}  # metric -> the worker or host that has its highest current value
 
     def record(self, now_s: float, members: int) -> None:
-        """Store the current statistics of each summarized metric.
+        """Store the current statistics, such as the median across workers, of each metric in `RULES`.
 
-        A sum is stored only if at least 90 % of the job's `members` workers have reported a current value.
+        `members` is the number of workers in the job. A sum is stored only if at least 90 % of them have reported a
+        current value, because the sum would otherwise be misleadingly low.
         """
         if self._evictions != self._store.evictions:
             self._evictions, self._labels, self._rates = self._store.evictions, {}, {}
@@ -95,7 +96,8 @@ class Summaries:
     def _rate(self, series: Series) -> float | None:
         """Return a counter's recent rate per second, or None if the rate is unknown.
 
-        Zeros are ignored, because a host's counter jumps from an initial 0 to its real value.
+        Samples of 0 are ignored. A host's counter jumps from an initial 0 to its real total, and that jump would appear
+        as a huge rate.
         """
         newest_s = series.ring.newest_s
         if self._rates.get(series, (None,))[0] != newest_s:

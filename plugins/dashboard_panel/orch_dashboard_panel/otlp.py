@@ -1,10 +1,10 @@
-"""Conversion of OTLP export requests into the store's series, phases, spans and events. No networking.
+"""Conversion of OpenTelemetry (OTLP) export requests into stored metrics, step timings, spans and events.
 
-A data point costs one dictionary lookup: its resource, its metric and its serialized attributes identify the series,
-and are parsed only the first time.
+For speed, the time series of a metric sample is cached by sender, metric name and serialized attributes. The attributes
+are therefore parsed only for the first sample of each series.
 
-Exponential histograms are converted to cumulative buckets with bounds at powers of 2**(1/4). PromQL's ordinary
-`histogram_quantile` is then accurate to a few percent over any time range.
+Exponential histograms are converted to cumulative buckets with bounds at powers of 2**(1/4). These buckets are narrow
+enough for PromQL's ordinary `histogram_quantile` to be accurate to a few percent.
 """
 
 from collections import Counter
@@ -55,7 +55,7 @@ class _Resource:
 
 @dataclass(slots=True)
 class _ExponentialCounts:
-    """The bucket counts of an exponential histogram at its latest data point, converted to SCALE."""
+    """The latest bucket counts of an OpenTelemetry exponential histogram, at the fixed bucket resolution `SCALE`."""
 
     at_s: float  # time of the latest point; initially the histogram's start time
     low: float = 0.0  # count of values at or below zero
@@ -63,7 +63,10 @@ class _ExponentialCounts:
 
 
 class _Point:
-    """A data point of any type, with the resource, metric and attributes that identify its series."""
+    """One received metric sample, with the sender (`resource`), metric and attributes that identify its time series.
+
+    `delta` is True if the sample is an increment since the previous sample, rather than a running total.
+    """
 
     def __init__(self, resource: _Resource, metric: pb.Metric, kind: Kind, point: Any, delta: bool) -> None:
         self.resource, self.metric, self.kind, self.point, self.delta = resource, metric, kind, point, delta
@@ -171,7 +174,11 @@ class OtlpIngester:
     def _store_numbers(
         self, resource: _Resource, metric: pb.Metric, kind: Kind, points: list[Any], *, delta: bool
     ) -> None:
-        """Store the data points of a gauge or a sum. This is the hot path, so a cached series allocates no `_Point`."""
+        """Store `points`, the samples of an OpenTelemetry gauge or sum that the sender `resource` exported.
+
+        If `delta` is True, the samples are increments, and their running total is stored. This is the hot path, so a
+        `_Point` is allocated only if the sample's series is not cached yet.
+        """
         store, known, name = self._store, resource.series, metric.name
         for point in points:
             key = (name, "", _bytes_of(point.attributes))
@@ -182,9 +189,10 @@ class OtlpIngester:
                 store.add(series, point.time_unix_nano / NS, value)
 
     def _store_histogram(self, source: _Point, buckets: Mapping[str, float], *, delta: bool) -> None:
-        """Store the count, sum and buckets of a histogram point.
+        """Store the count, sum and buckets of the histogram sample `source`, each in its own time series.
 
-        `delta` is True if `buckets` are increments since the previous point. Count and sum use `source.delta` instead.
+        `buckets` maps each upper bound to the number of values up to that bound. `delta` is True if these numbers are
+        increments since the previous sample. `source.delta` specifies the same for the count and the sum.
         """
         self._store_part(source, "count", "", float(source.point.count), source.delta)
         if source.point.HasField("sum"):
@@ -223,19 +231,20 @@ class OtlpIngester:
         self._store_histogram(source, buckets, delta=False)
 
     def _backfill(self, source: _Point, bound: str, histogram: _ExponentialCounts, value: float) -> None:
-        """Give a new histogram bucket an initial point at the previous timestamp, so that its rate is correct.
+        """Give a new histogram bucket a sample at the previous export's time, so that `rate` sees its first increase.
 
-        A cumulative bucket below all earlier ones held only the non-positive values, and one above them held all
-        values.
+        `source` is the received histogram sample, and `histogram` is the state at the previous export. `bound` is the
+        bucket's upper bound, and `value` is the count that the bucket would have had at that export.
         """
         series = self._series(source, "bucket", bound, zero=False)
         if series is not None and histogram.at_s > 0:
             self._store.add(series, histogram.at_s, value)
 
     def _series(self, source: _Point, part: str, bound: str, *, zero: bool = True) -> Series | None:
-        """Find or create the series for a data point, and cache it. Return None if the store is full.
+        """Find or create the series for the metric sample `source`, and cache it. Return None if the store is full.
 
-        With `zero`, a new counter or histogram gets a point of 0 at its start time, so that its first increase counts.
+        For a histogram, `part` is "bucket", "sum" or "count", and `bound` is a bucket's upper bound. With `zero`, a new
+        counter or histogram gets a sample of 0 at its start time, so that `rate` sees the rise to its first value.
         """
         resource, metric, point = source.resource, source.metric, source.point
         labels = labels_of(resource.attributes, _labels(point.attributes))
@@ -277,7 +286,11 @@ class OtlpIngester:
     # ---- traces
 
     def _span(self, resource: _Resource, span: trace_pb2.Span, phases: list[Phase]) -> bool:
-        """Append a step phase to `phases`, or store any other span. Return False if the span's times are invalid."""
+        """Process one trace span from the sender `resource`. Return False if the span's times are invalid.
+
+        A span that times a training step or a part of a step is appended to `phases`, which the caller stores as a
+        batch. Other spans go directly to the store.
+        """
         start_s, end_s = span.start_time_unix_nano / NS, span.end_time_unix_nano / NS
         if not 0 < start_s <= end_s:
             self._store.counts["dropped.time"] += 1
@@ -381,9 +394,9 @@ def _explicit_buckets(point: pb.HistogramDataPoint) -> dict[str, float]:
 
 
 def _rescaled(point: pb.ExponentialHistogramDataPoint) -> tuple[float, Counter[int]]:
-    """Return the count of non-positive values, and the positive buckets converted to SCALE.
+    """Convert a sample of an exponential histogram to the dashboard's fixed bucket resolution, `SCALE`.
 
-    Each step to a coarser scale merges two neighboring buckets.
+    Return the number of values at or below zero, and the counts of positive values by bucket index.
     """
     finer = point.scale - SCALE
     counts: Counter[int] = Counter()
@@ -399,7 +412,10 @@ def _bound(index: int) -> str:
 
 
 def _new_buckets(before: Iterable[int], now: Iterable[int]) -> Iterator[tuple[int, bool]]:
-    """Yield (index, is_below) for each bucket that a histogram has gained below or above its previous range."""
+    """Yield (index, is_below) for each bucket that a histogram has gained below or above its previous range.
+
+    `before` and `now` are the indices of the non-empty buckets in the previous and the current sample.
+    """
     known, wanted = sorted(before), sorted(now)
     if not wanted:
         return

@@ -1,8 +1,8 @@
-"""The dashboard's two OTLP/gRPC ports: one for the job's local processes and one for those on other hosts.
+"""The dashboard's two gRPC ports for receiving OpenTelemetry data: for local processes and for other hosts.
 
-The second port accepts only connections with the job's certificates, as coordinators do, even with `--insecure`.
-Telemetry does not go through the coordinators, because they must respond within milliseconds, however much a thousand
-workers send.
+The port for other hosts requires the job's TLS certificates, even with `--insecure`. Processes send telemetry directly
+to the dashboard. Relaying the data of a thousand workers would slow the coordinators, which must respond within
+milliseconds.
 """
 
 import grpc.aio
@@ -35,7 +35,7 @@ class OtlpPorts:
             host: The address on which to listen for local processes.
             local_url: The previous dashboard's URL for local processes, or "". Its port is reused if free, because
                 the job's processes still send to it.
-            remote_url: The previous dashboard's URL for other hosts, reused in the same way.
+            remote_url: The previous dashboard's URL for other hosts, or "". Its port is also reused if free.
 
         Raises:
             ConfigurationError: No port can be opened.
@@ -53,7 +53,11 @@ class OtlpPorts:
             await server.stop(grace=0.2)
 
     async def _open(self, host: str, previous_url: str, tokens: tuple[str, ...], tls_token: str = "") -> int:
-        """Start a receiver on the port of `previous_url`, or else on any free port, and return the port."""
+        """Start a telemetry receiver on the port of `previous_url`, or else on any free port, and return the port.
+
+        If `tokens` is not empty, senders must present one as a bearer token. If `tls_token` is set to the job's token,
+        senders must use TLS with a certificate of the job.
+        """
         port = int(previous_url.rpartition(":")[2]) if previous_url else 0
         try:
             address = joined(host, port)

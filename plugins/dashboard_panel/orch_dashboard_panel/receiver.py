@@ -42,7 +42,10 @@ class Signal:
 
     @classmethod
     def of(cls, name: str, module: ModuleType, rejected: str) -> "Signal":
-        """Build a `Signal` from the generated protobuf `module` of an OTLP export service."""
+        """Build a `Signal` from the generated protobuf `module` of an OTLP export service.
+
+        `name` is "metrics", "traces" or "logs". `rejected` names the response field that counts rejected items.
+        """
         [service] = module.DESCRIPTOR.services_by_name.values()
         export = service.methods_by_name["Export"]
         request, response = getattr(module, export.input_type.name), getattr(module, export.output_type.name)
@@ -68,7 +71,10 @@ class TooLarge(Exception):
 
 
 def ingest(intake: OtlpIngester, signal: Signal, body: bytes) -> bytes:
-    """Parse an OTLP request, add its data to the store, and return the serialized response. Raises Malformed."""
+    """Parse the OTLP request `body`, store its data through `intake`, and return the serialized response.
+
+    `signal` specifies whether the request holds metrics, traces or logs. Raises `Malformed` if parsing fails.
+    """
     request = signal.request()
     try:
         request.ParseFromString(body)
@@ -91,8 +97,8 @@ async def serve_grpc(
         intake: Stores the received data.
         address: The HOST:PORT to listen on.
         tokens: If there are any, senders must present one as `authorization: Bearer`.
-        tls_token: If set, only processes of the job can connect, over TLS. See `calls.serve`.
-        host: Passed to `calls.serve` together with `tls_token`.
+        tls_token: The job's token. If it is set, senders must use TLS with a certificate of the job.
+        host: An additional host name or IP address for the server's TLS certificate.
     """
     services = [_service(intake, signal, tokens) for signal in SIGNALS]
     return await calls.serve(
@@ -121,7 +127,10 @@ def _has_token(metadata: Mapping[str, Any], token: str) -> bool:
 
 
 def routes(intake: OtlpIngester) -> list[Route]:
-    """Return the OTLP/HTTP routes: POST /v1/metrics, /v1/traces and /v1/logs. `Guard` does the access control."""
+    """Return the routes POST /v1/metrics, /v1/traces and /v1/logs, which pass received telemetry to `intake`.
+
+    The routes check no credentials themselves. They rely on `access_control.Guard` for that.
+    """
     return [Route(f"/v1/{signal.name}", _post(intake, signal), methods=["POST"]) for signal in SIGNALS]
 
 
@@ -148,9 +157,11 @@ def kind_of(headers: Mapping[str, str]) -> str:
 
 
 def refusal(code: int, message: str, kind: str) -> Response:
-    """Return an OTLP error response: a `google.rpc.Status` in JSON if the content type `kind` is JSON, else protobuf.
+    """Return an OTLP error response with the HTTP status `code`.
 
-    OpenTelemetry's `Status` message stands in for it, because its `message` field has the same number.
+    The body is JSON if the request's content type, `kind`, is JSON, and protobuf otherwise. OTLP requires a
+    `google.rpc.Status`. OpenTelemetry's own `Status` class produces the same bytes, because `message` has the same
+    field number in both.
     """
     if kind == "application/json":
         return JSONResponse({"message": message}, code)

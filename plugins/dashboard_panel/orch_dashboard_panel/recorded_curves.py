@@ -1,4 +1,7 @@
-"""The curves that a job has recorded in its folder, as a source for the live pages and the export of steps."""
+"""Access to the training curves (the loss and other logged values per step) that a job saved in its folder.
+
+The dashboard uses the curves to fill gaps in its charts and to export per-step values.
+"""
 
 import glob
 import logging
@@ -26,7 +29,7 @@ logger = logging.getLogger(__name__)
 
 
 def read(job: Job) -> Curves:
-    """Read the job's recorded curves with blocking I/O. The result is empty if they cannot be read."""
+    """Read the loss and other logged values from the job's folder, with blocking I/O. Return no curves on error."""
     parts = [path for path in job.folder.parent.glob(f"{glob.escape(job.name)}@*") if path != job.folder]
     try:
         return read_curves(job.folder, parts)
@@ -36,7 +39,10 @@ def read(job: Job) -> Curves:
 
 
 def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterator[Logged]:
-    """Yield the values of each step that ended between `start_s` and `end_s`. Infinities become NaN."""
+    """Yield the values in `curves`, such as the loss, for each training step that ended between `start_s` and `end_s`.
+
+    Infinities become NaN.
+    """
     for rows in Table.of(curves).rows():
         for step, time, values in rows:
             if start_s <= (at_s := datetime.fromisoformat(time).timestamp()) <= end_s:
@@ -44,7 +50,10 @@ def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterato
 
 
 def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.inf) -> bool:
-    """Fill gaps in the telemetry of `store` with recorded values before `until_s`. Return whether any were added."""
+    """Fill gaps in the training metrics of `store` from `curves`, the values that the job saved in its folder.
+
+    Only values from before `until_s` are used. Return whether any were added.
+    """
     others = {name: curve for name, curve in curves.steps.items() if name != "loss"}
     wanted: list[tuple[str, Labels, Curve]] = [
         (metric, (("orch_name", name),), curve)
@@ -57,10 +66,10 @@ def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.
 
 
 def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float) -> int:
-    """Insert the points of `curve` that telemetry lacks, and return how many were inserted.
+    """Insert the saved values in `curve` wherever `store` has a gap in `metric`, and return how many were inserted.
 
-    Each point is added to the series that reported most recently before the point. A separate series would consist of
-    fragments, and its outdated last value would affect queries and alerts.
+    Several series may match `labels`. Each value joins the series that has the closest earlier sample. A separate
+    series for these values would stop after each gap, and queries and alerts would still see its outdated last value.
     """
     if not len(curve.time):
         return 0
@@ -83,9 +92,9 @@ def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float)
 
 
 def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
-    """Downsample `curve` to the store's resolution, which is coarser for older points.
+    """Downsample a training curve to the resolution at which the dashboard keeps metrics, which is coarser with age.
 
-    Return the remaining times and values, and the resolution of each point in seconds.
+    Return an array of the remaining times and values, and an array with the resolution of each value in seconds.
     """
     curve = curve[curve.time >= now_s - TIERS[-1].retention_s]
     curve = curve[curve.time.argsort(kind="stable")]
@@ -97,9 +106,9 @@ def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
 
 
 def _insert(series: Series, points: Floats, now_s: float) -> None:
-    """Insert `points` into `series`, including the time windows that have already been downsampled.
+    """Insert past metric samples into both the raw and the downsampled data of `series`.
 
-    The caller must hold the store's lock.
+    `points` has two rows: times and values. The caller must hold the store's lock.
     """
     series.ring.restore(RAW, points)
     for tier in WINDOWS:

@@ -1,7 +1,9 @@
-"""In-memory storage of one time series: raw points for an hour, 10 s windows for a day, 1 min windows for 30 days.
+"""In-memory storage of one metric time series at three resolutions.
 
-New points are appended to lists (30 ns each) and moved to numpy arrays when they are read or sealed, or in batches. A
-window is computed from the raw points once it is complete ("sealed"), so nothing is updated per point.
+Raw samples are kept for an hour, statistics of 10 s windows for a day, and statistics of 1 min windows for 30 days.
+
+Adding a sample only appends to Python lists (30 ns). The samples move to numpy arrays in batches, or when they are
+read. A window's statistics are computed once, after the window has ended. The code calls this "sealing".
 """
 
 from dataclasses import dataclass
@@ -20,10 +22,10 @@ TIME, LAST, MINIMUM, MAXIMUM, MEAN, COUNT = range(6)  # the rows of a window; ra
 
 @dataclass(frozen=True, slots=True)
 class Tier:
-    """A storage resolution (`width_s`) and its retention time (`retention_s`).
+    """One resolution at which metrics are stored: an entry per `width_s` seconds, kept for `retention_s` seconds.
 
-    On disk, a series is split into chunks of `chunk_s` seconds, and the newest chunk is rewritten every `seal_s`
-    seconds. So a crash loses little, and there are few chunks: an hour of 600 series loads in a second.
+    A width of 0 means raw samples. On disk, a series is split into chunks of `chunk_s` seconds, because a few long
+    chunks load quickly. The unfinished chunk is rewritten every `seal_s` seconds, so that a crash loses little data.
     """
 
     name: str
@@ -42,7 +44,7 @@ TIERS: Final = (RAW, *WINDOWS)
 
 
 class Columns:
-    """A growable float64 matrix with one column per point, sorted by the timestamps in row 0."""
+    """A growable float64 matrix with one record of `height` numbers per column, sorted by the timestamps in row 0."""
 
     def __init__(self, height: int) -> None:
         self._cells: Floats = np.empty((height, INITIAL_CAPACITY))
@@ -64,7 +66,7 @@ class Columns:
         self._end += count
 
     def insert(self, columns: Floats) -> None:
-        """Add `columns` at their times, sorting only the stored tail that overlaps them."""
+        """Insert `columns`, which may be older than the stored columns, and keep the matrix sorted by timestamp."""
         late = self.between(columns[TIME].min(initial=np.inf), np.inf)
         self._end -= late.shape[1]
         both = np.concatenate((late, columns), axis=1)
@@ -89,7 +91,7 @@ class Columns:
 
 
 class Ring:
-    """The points of one series at all resolutions. Not thread-safe: hold the store's lock."""
+    """A buffer with the raw and downsampled samples of one metric series. Not thread-safe: hold the store's lock."""
 
     def __init__(self) -> None:
         self.newest_s = -np.inf
@@ -100,7 +102,7 @@ class Ring:
         self._windows = tuple(Columns(6) for _ in WINDOWS)
 
     def add(self, at_s: float, value: float) -> bool:
-        """Append a point. If it is not newer than the latest point, drop it and return False."""
+        """Append a metric sample and return True. If `at_s` is not after the latest sample, only return False."""
         if at_s <= self.newest_s:
             return False
         self.newest_s, self.newest = at_s, value
@@ -113,7 +115,8 @@ class Ring:
     def between(self, start_s: float, end_s: float, row: int = LAST) -> tuple[Floats, Floats]:
         """Return the times and values in a time range, oldest first, at the finest resolution available.
 
-        Data older than the raw points comes from downsampled windows, of which `row` selects the statistic.
+        Where the raw samples have expired, each value summarizes a time window. `row` selects which statistic of the
+        window to return, such as `LAST` or `MEAN`.
         """
         self._flush()
         times, values = self._raw.between(start_s, end_s).copy()
@@ -127,14 +130,17 @@ class Ring:
         return times, values
 
     def rows(self, tier: Tier, start_s: float, end_s: float) -> Floats:
-        """Return a copy of the data of one resolution with `start_s` <= time < `end_s`."""
+        """Return a copy of the samples stored at the resolution `tier` with `start_s` <= time < `end_s`.
+
+        Each column is one sample. The rows are time and value, plus min, max, mean and count for downsampled data.
+        """
         self._flush()
         return self._columns(tier).between(start_s, np.nextafter(end_s, -np.inf)).copy()
 
     def restore(self, tier: Tier, rows: Floats) -> None:
-        """Insert saved points or windows into one storage resolution, skipping timestamps that it already has.
+        """Insert saved metric samples at the storage resolution `tier`, skipping timestamps that are already present.
 
-        `rows` has the format that :meth:`rows` returns, and may be older than the existing data.
+        `rows` has one column per sample, as returned by :meth:`rows`. The samples may be older than the existing data.
         """
         if not rows.shape[1]:
             return
@@ -148,9 +154,9 @@ class Ring:
             self.newest_s, self.newest = float(rows[TIME, -1]), float(rows[LAST, -1])
 
     def seal(self, tier: Tier, start_s: float, end_s: float) -> None:
-        """Downsample the raw points in [start_s, end_s) to the resolution `tier`.
+        """Summarize the raw samples in [`start_s`, `end_s`) in windows of `tier.width_s` seconds, and store the result.
 
-        Both bounds must be multiples of `tier.width_s`.
+        Both bounds must be multiples of `tier.width_s`, so that every window is complete.
         """
         self._flush()
         raw = self._raw.between(start_s, np.nextafter(end_s, -np.inf))
@@ -162,7 +168,7 @@ class Ring:
             self._columns(tier).expire(now_s - tier.retention_s)
 
     def interval_s(self) -> float:
-        """Return the median interval between the last eight raw points, or 0 if there are fewer than two."""
+        """Return the median interval between the last eight raw samples, or 0 if there are fewer than two."""
         self._flush()
         times = self._raw.all[TIME, -8:].tolist()
         intervals = sorted(later - earlier for earlier, later in pairwise(times))  # faster than numpy for so few
@@ -179,9 +185,10 @@ class Ring:
 
 
 def windows_of(raw: Floats, width_s: float) -> Floats:
-    """Downsample raw points of shape (2, n) into windows of shape (6, m): time, last, min, max, mean and count.
+    """Downsample metric samples by summarizing each time window of `width_s` seconds.
 
-    A window has the time of its last point, so it can be read like a sample.
+    `raw` has two rows: times and values. The result has a column for each non-empty window, and six rows: the time and
+    value of the window's last sample, then the min, max, mean and count.
     """
     times, values = raw
     starts = np.flatnonzero(np.diff(times // width_s, prepend=-np.inf))

@@ -1,8 +1,8 @@
 """Persistent storage of the dashboard's telemetry in one SQLite file in the job folder.
 
-Series are stored as compressed chunks, so there are hundreds of times fewer rows than points. A restarted dashboard, or
-one that opens a finished job, loads as much as its in-memory store can hold. When the file exceeds its size limit, the
-oldest data of the finest resolution is deleted first. A SIGKILL loses only the data not yet written.
+Series are stored as compressed chunks, so there are hundreds of times fewer rows than metric samples. A restarted
+dashboard, or one that opens a finished job, loads as much as its in-memory store can hold. When the file exceeds its
+size limit, the oldest data of the finest resolution is deleted first. A SIGKILL loses only the data not yet written.
 """
 
 import json
@@ -77,7 +77,7 @@ class HistoryError(Exception):
 
 
 class History:
-    """An open history database. Thread-safe: calls are serialized by a lock and block on disk I/O."""
+    """The SQLite database that stores a job's telemetry. Methods are thread-safe and block on disk I/O."""
 
     def __init__(self, path: Path, *, size_limit: int = SIZE_LIMIT, rows_limit: int = ROWS_LIMIT) -> None:
         """Open or create the database at `path`.
@@ -158,9 +158,10 @@ class History:
             self._prune()
 
     def write_logged(self, take: Callable[[], Sequence[Logged]]) -> None:
-        """Store the per-step logged values that `take` returns. A recomputed step replaces its earlier row.
+        """Save the values that the training script logged, one row per step. A repeated step replaces its earlier row.
 
-        `take` is called under the lock, so a read that follows this call also sees what concurrent callers have taken.
+        `take` removes the unsaved values from a buffer and returns them. It is called under the database lock, so any
+        values that another thread removed earlier are also in the database when this method returns.
         """
         with self._lock:
             taken = take()
@@ -203,7 +204,11 @@ class History:
         return int(known)
 
     def _trim(self) -> None:
-        """Delete the oldest spans and events beyond the row limit, so that a flood of logs cannot evict points."""
+        """Delete the oldest spans and events from each table that exceeds its row limit.
+
+        Otherwise a flood of log events could fill the database to its size limit, where metric samples are the first
+        data to be deleted.
+        """
         for table in ("spans", "events"):
             self._db.execute(
                 f"delete from {table} where rowid <= (select max(rowid) from {table}) - ?", (self._rows_limit,)
@@ -227,9 +232,10 @@ class History:
     # ---- reading
 
     def load(self, store: Store, now_s: float = np.inf) -> float:
-        """Load the newest data that fits into an empty store, and return the time of the newest point (-inf if none).
+        """Load the most recent saved telemetry into the empty `store`, as much as the store keeps in memory.
 
-        Chunks that start after `now_s` are ignored. A finished job may have some, written by a dashboard opened later.
+        Return the time of the newest metric sample, or -inf if there is none. Chunks of samples that start after
+        `now_s` are ignored. This lets the caller exclude samples that a dashboard wrote after the job had ended.
         """
         with self._lock:
             [newest_s] = self._db.execute("select max(finish) from chunks where start <= ?", (now_s,)).fetchone()
@@ -314,7 +320,10 @@ class EarlierRuns:
         self._runs = runs
 
     def load(self, store: Store, resumed_s: float, now_s: float) -> None:
-        """Add the telemetry of all earlier runs to `store`, which may already be receiving live telemetry."""
+        """Add the telemetry of all earlier runs to `store`, which may already be receiving live telemetry.
+
+        `resumed_s` is the Unix time at which the job was resumed. Samples that have expired by `now_s` are left out.
+        """
         for history in _open_histories(self._runs):
             history.load(earlier := Store(), resumed_s)
             earlier.seal(resumed_s, force=True)  # a run's last minutes are saved only as raw points, which expire
@@ -331,8 +340,8 @@ class EarlierRuns:
     def logged(self, start_s: float, end_s: float, until: int | None) -> Iterator[Logged]:
         """Yield the values that earlier runs logged between `start_s` and `end_s`, step by step, oldest run first.
 
-        Each run is cut off before the first step that a later run logged. `until` is the first step that the current
-        run logged, if any.
+        A resumed run repeats the steps after its checkpoint. To avoid duplicates, each run is cut off before the first
+        step that a later run logged. `until` is the first step that the current run logged, if any.
         """
         limits = []
         for history in _open_histories(self._runs):
@@ -344,7 +353,7 @@ class EarlierRuns:
 
 
 def _open_histories(runs: Iterable[Path]) -> Iterator[History]:
-    """Open, yield and close the history of each run in turn, skipping missing and unreadable ones."""
+    """Open, yield and close the telemetry database in each folder of `runs`, skipping missing or unreadable files."""
     for run in runs:
         if (run / FILE).exists():
             try:

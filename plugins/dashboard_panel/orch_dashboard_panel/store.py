@@ -40,7 +40,10 @@ SeriesKey: TypeAlias = tuple[str, Part, Labels]
 
 @dataclass(slots=True, eq=False)
 class Series:
-    """One time series: a metric, or one part of a histogram, with its labels. The store's lock guards its points."""
+    """One time series: the timestamped samples of a metric for one combination of labels.
+
+    A histogram has a separate series for its sum, its count and each bucket. Hold `Store.lock` to access the samples.
+    """
 
     metric: Metric
     part: Part
@@ -61,7 +64,10 @@ class Series:
 
     @property
     def stale_after_s(self) -> float:
-        """The time without a new point after which the series is stale. Hold the store's lock to read it."""
+        """The seconds without a new sample after which queries treat the series as ended and omit its last value.
+
+        Hold the store's lock to read this property.
+        """
         least, most = STALE_AFTER_S
         interval_s = self.ring.interval_s()
         return min(max(MISSED_INTERVALS * interval_s, least), most) if interval_s else STALE_UNKNOWN_S
@@ -80,7 +86,7 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Logged:
-    """The values that the script logged in one step, averaged over the step's batch."""
+    """The values, such as the loss, that the training script logged in one step, averaged over the step's batch."""
 
     step: int
     at_s: float  # when the step ended
@@ -115,7 +121,10 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A chunk of one series as stored on disk: its data between two consecutive multiples of `tier.chunk_s`."""
+    """The unit in which metrics are saved to disk: the samples of one series for one period, at one resolution.
+
+    `tier` is the resolution. The period begins at `start_s` and lasts `tier.chunk_s` seconds.
+    """
 
     series: Series
     tier: Tier
@@ -124,14 +133,17 @@ class Chunk:
 
 
 class Names:
-    """A two-way mapping between strings and small integers, so that phases can be stored in numeric arrays."""
+    """A two-way mapping between strings and integers, so that numeric arrays can hold worker and step phase names."""
 
     def __init__(self) -> None:
         self._numbers: dict[str, int] = {}
         self._texts: list[str] = []
 
     def number(self, text: str) -> int:
-        """Return the number for `text`, assigning one if it is new. Beyond NAMES_LIMIT, use the number of "other"."""
+        """Return the integer that encodes `text`, assigning the next free integer if `text` is new.
+
+        To bound memory, all new strings after the first `NAMES_LIMIT` are encoded as the string "other".
+        """
         if text not in self._numbers:
             if len(self._texts) >= NAMES_LIMIT and text != "other":
                 return self.number("other")
@@ -144,7 +156,10 @@ class Names:
 
 
 class Store:
-    """The in-memory telemetry of one job: series, phases, spans and events, oldest first."""
+    """The in-memory telemetry of one job: metric series, timings of training steps, trace spans and events.
+
+    `series_limit` is the maximum number of metric series. `clock` returns the current Unix time.
+    """
 
     def __init__(self, series_limit: int = SERIES_LIMIT, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
@@ -169,7 +184,11 @@ class Store:
     # ---- writing
 
     def series_of(self, metric: Metric, part: Part, labels: Labels) -> Series | None:
-        """Return a series, creating it if it is new. If the series limit is reached, count a drop and return None."""
+        """Find or create the time series of `metric` with `labels`. The caller must hold the store's lock.
+
+        `part` is "bucket", "sum" or "count" for a histogram, and "" otherwise. If the store has no room for a new
+        series, record the rejection in `counts` and return None.
+        """
         key = (metric.name, part, labels)
         known = self.series.get(key)
         if known is None:
@@ -187,7 +206,10 @@ class Store:
             self.counts["dropped.out_of_order"] += 1
 
     def set(self, name: str, at_s: float, value: float, labels: Labels = (), unit: str = "") -> None:
-        """Add a point to a gauge that the dashboard itself or a recording rule produces."""
+        """Record `value` at the Unix time `at_s` for the gauge metric `name`.
+
+        This is for metrics that the dashboard computes itself, including the results of recording rules.
+        """
         with self.lock:
             series = self.series_of(Metric(name, Kind.GAUGE, unit), "", labels)
             if series is not None:
@@ -224,7 +246,7 @@ class Store:
     # ---- reading
 
     def named(self, name: str) -> Sequence[Series]:
-        """Return all series with the given name, in either its dotted or its Prometheus form."""
+        """Return all series of a metric, given its OpenTelemetry name (with dots) or its Prometheus name."""
         return self._by_name.get(name, ())
 
     def points(self, series: Series, start_s: float, end_s: float, row: int = LAST) -> tuple[Floats, Floats]:
@@ -234,7 +256,7 @@ class Store:
     def metrics(self) -> dict[Metric, int]:
         """Return the number of series of each metric.
 
-        If senders describe a metric differently, the longest text is used.
+        If processes sent different descriptions for the same metric, the returned key has the longest description.
         """
         with self.lock:
             metrics = sorted((series.metric for series in self.series.values()), key=lambda one: len(one.description))
@@ -242,7 +264,10 @@ class Store:
         return dict(Counter(described[one.name, one.kind, one.unit] for one in metrics))
 
     def phases(self, start_s: float, end_s: float, name: str | None = None) -> list[Phase]:
-        """Return the step phases that start between `start_s` and `end_s`, oldest first. `name` filters by phase."""
+        """Return the timed parts of training steps that start between `start_s` and `end_s`, oldest first.
+
+        If `name` is given, such as "forward", return only the parts with that name.
+        """
         with self.lock:
             found = self._phases.between(start_s, end_s)
             rows = (found if name is None else found[:, found[4] == self._phase_names.number(name)]).T.tolist()
@@ -260,7 +285,10 @@ class Store:
         return found, {number: self._phase_names.text(number) for number in numbers}
 
     def phase_seconds(self, start_s: float, end_s: float) -> dict[str, float]:
-        """Return the total duration, per phase name, of the phases that start between `start_s` and `end_s`."""
+        """Return the total seconds that workers spent in each phase of a training step, such as "forward".
+
+        Only phases that start between `start_s` and `end_s` are included.
+        """
         with self.lock:
             begin, end, _, _, names = self._phases.between(start_s, end_s)
             seconds = np.bincount(names.astype(np.int64), weights=end - begin)
@@ -268,24 +296,26 @@ class Store:
 
     @property
     def phases_since_s(self) -> float:
-        """The start time of the oldest phase in memory (inf if none). Older phases are only on disk."""
+        """The start time of the oldest step timing in memory, or infinity if none. Older timings are only on disk."""
         with self.lock:
             return float(self._phases.all[TIME, 0]) if len(self._phases) else np.inf
 
     @property
     def newest_s(self) -> float:
-        """The time of the newest point in any series, or -inf if there is none."""
+        """The Unix time of the newest metric sample in the store, or -inf if there is none."""
         with self.lock:
             return max((series.ring.newest_s for series in self.series.values()), default=-np.inf)
 
     # ---- persistence
 
     def seal(self, until_s: float, *, force: bool = False, is_large: bool = False) -> list[Chunk]:
-        """Downsample the data up to `until_s`, drop expired points, and return the chunks that must be written to disk.
+        """Downsample the metric samples before `until_s`, drop expired samples, and return the chunks to write to disk.
 
-        With `force`, also seal the tiers whose `seal_s` has not elapsed. The lock is taken for one series at a time, so
-        this can run in a background thread. With `is_large`, metrics with more than `HIGH_CARDINALITY` series are not
-        downsampled.
+        Each storage resolution is normally processed only once per save interval (`Tier.seal_s`). `force` processes all
+        resolutions now. `is_large` means that the job has very many workers. Metrics with more than `HIGH_CARDINALITY`
+        series then get no downsampled copy, so only their last hour stays in memory.
+
+        The lock is released after each series, so a call from a background thread blocks other threads only briefly.
         """
         with self.lock:
             all_series = list(self.series.values())
@@ -310,9 +340,9 @@ class Store:
                 self.evictions += 1
 
     def take_unsaved(self) -> tuple[list[Phase], list[Span], list[Event]]:
-        """Return the phases, spans and events added since the last call.
+        """Return the step timings, spans and events added since the last call, for the caller to write to disk.
 
-        The phases are sorted by their start, which may be long ago.
+        The step timings are sorted by start time. A timing that arrived late may have started before the last call.
         """
         with self.lock:
             phases = sorted(self._unsaved_phases, key=lambda phase: phase.start_s)
@@ -348,9 +378,10 @@ class Store:
                 self.counts["phases"] += len(rows)
 
     def prepend(self, earlier: "Store") -> None:
-        """Add the telemetry that the job recorded before it was resumed.
+        """Copy into this store the telemetry in `earlier`, which the job recorded before it was resumed.
 
-        Half of the series limit stays reserved for the current run. Training metrics are added first, so that they fit.
+        To leave room for the current run, series are created only until the store is half full. Training metrics, such
+        as the loss, are copied first, so they are the least likely to be left out.
         """
         for old in sorted(earlier.series.values(), key=lambda one: "orch.train." not in one.name):
             with self.lock:
@@ -383,9 +414,10 @@ def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool)
 
 
 def _chunks(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterable[Chunk]:
-    """Split one resolution of `series` into chunks for saving, and yield those with points in [start_s, end_s).
+    """Yield the chunks of `series` to write to disk because they have new samples in [`start_s`, `end_s`).
 
-    A chunk includes its points before `start_s`, but none from `end_s` on.
+    `tier` selects the storage resolution. A chunk covers a fixed period and replaces its previous version on disk, so
+    it also includes that period's samples from before `start_s`.
     """
     new = series.ring.rows(tier, start_s, end_s)
     if not new.shape[1]:
@@ -399,5 +431,8 @@ def _chunks(series: Series, tier: Tier, start_s: float, end_s: float) -> Iterabl
 
 
 def _next_seal_start(tier: Tier, newest_s: float) -> float:
-    """Return the time at which unsaved data begins at the resolution `tier`, if the data is saved to `newest_s`."""
+    """Return the time from which a series still needs saving, given the time `newest_s` of its last saved sample.
+
+    `tier` is the storage resolution. For downsampled data, the result is the start of the next downsampling interval.
+    """
     return float(np.nextafter(newest_s, np.inf)) if tier is RAW else (newest_s // tier.width_s + 1) * tier.width_s

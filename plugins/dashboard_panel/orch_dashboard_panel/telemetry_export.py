@@ -23,7 +23,10 @@ def iso(at_s: float) -> str:
 
 
 def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float) -> Iterator[str]:
-    """Yield CSV text with one row per point: time_iso, time_unix, metric, a column per label, value."""
+    """Yield CSV text with one row per metric sample of the `chosen` series between `start_s` and `end_s`.
+
+    The columns are time_iso, time_unix, metric, one column per label, and value.
+    """
     keys = sorted({key for series in chosen for key, _ in series.labels})
     yield csv_lines([["time_iso", "time_unix", "metric", *keys, "value"]])
     for series in chosen:
@@ -37,9 +40,9 @@ def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float)
 
 
 def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float, *, whole: bool) -> Iterator[bytes]:
-    """Yield the chunks of a JSON object with the points of the chosen series; with `whole`, also events and spans.
+    """Yield, piece by piece, a JSON object with the samples of the `chosen` series between `start_s` and `end_s`.
 
-    NaN and infinities become null.
+    With `whole`, the object also has that period's events and trace spans. NaN and infinities become null.
     """
     yield b'{"version":1,"series":['
     for number, series in enumerate(chosen):
@@ -57,14 +60,17 @@ def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float
 
 
 def steps_as_csv(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[str]:
-    """Yield CSV text with one row per step: step, time, and a column per name. Missing values are empty cells."""
+    """Yield CSV text with one row per training step: its number, its time, and the logged values listed in `names`.
+
+    Missing values are empty cells.
+    """
     yield csv_lines([["step", "time", *map(column, names)]])
     for batch in batched(steps, BATCH_ROWS):
         yield csv_lines([one.step, iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in batch)
 
 
 def steps_as_json(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
-    """Yield JSON Lines with one object per step: step, time, and a key per name."""
+    """Yield one JSON line per training step, with its number, its time, and the logged values listed in `names`."""
     for batch in batched(steps, BATCH_ROWS):
         rows = (
             {"step": one.step, "time": iso(one.at_s), **{column(n): one.values.get(n) for n in names}} for one in batch

@@ -16,9 +16,9 @@ PARTS: Final = ("detect", "agree", "reform", "redo")
 
 
 def incidents(spans: Iterable[Span]) -> list[dict[str, Any]]:
-    """Return one summary per trace that contains a recovery, newest first.
+    """Return a summary of each recovery from a failure that the trace spans record, newest first.
 
-    Every surviving worker reports its own recovery span, and the longest is used.
+    Every surviving worker reports its own span for a recovery. The summary takes its times from the longest span.
     """
     return _summaries(spans, RECOVERY, _incident)
 
@@ -31,7 +31,10 @@ def checkpoints(spans: Iterable[Span]) -> list[dict[str, Any]]:
 def _summaries(
     spans: Iterable[Span], name: str, summarize: Callable[[str, list[Span]], dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Summarize each trace that has a span called `name`, newest first."""
+    """Group `spans` by trace, and return a summary of each trace that has a span called `name`, newest first.
+
+    `summarize` builds one summary from a trace's id and spans.
+    """
     traces: defaultdict[str, list[Span]] = defaultdict(list)
     for span in spans:
         traces[span.trace].append(span)

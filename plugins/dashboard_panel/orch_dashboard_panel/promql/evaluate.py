@@ -1,7 +1,7 @@
-"""Evaluation of a PromQL expression over the stored metrics, vectorized over an array of timestamps (the grid).
+"""Evaluation of a PromQL expression over the stored metrics, at all of the query's evaluation times at once.
 
-An instant vector is represented as a matrix with a row per series and a column per time. Separate flags mark where a
-value is present, because NaN is a valid value (``x != x`` finds a NaN loss). An instant query is a grid of one time.
+An instant vector is represented as a matrix with a row per series and a column per evaluation time. Separate flags mark
+where a value is present. NaN cannot mark missing values, because a metric such as the loss can really be NaN.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -45,7 +45,7 @@ class Row:
     name: str = ""
 
     def with_values(self, values: Floats) -> "Row":
-        """Return this row with new values and without its metric name, as the result of a function."""
+        """Return a copy of this series with new `values` and no metric name, because PromQL functions drop the name."""
         return Row(self.labels, values, self.present)
 
 
@@ -62,7 +62,7 @@ Result: TypeAlias = Floats | list[Row]  # a scalar's values, or a vector
 
 
 def evaluate(expression: Expression, store: Store, times: Floats, since_s: float = -np.inf) -> Matrix:
-    """Evaluate `expression` at each of `times`, ignoring the points before `since_s`.
+    """Evaluate `expression` at each of `times`, ignoring the metric samples from before `since_s`.
 
     Raises:
         QueryError: The result is a range vector or a string, too much data is selected, or vector matching is
@@ -125,7 +125,10 @@ class _Evaluation:
         return found
 
     def _instant(self, selector: Selector, *, times_only: bool = False) -> list[Row]:
-        """Return the latest non-stale value of each selected series at each time; with `times_only`, its timestamp."""
+        """Return the latest value of each series that matches `selector`, at each of the query's evaluation times.
+
+        A value that is too old (stale) is marked as absent. With `times_only`, return timestamps instead of values.
+        """
         grid = self.times - selector.offset_s
         rows = []
         for series in self._selected(selector):
@@ -194,13 +197,20 @@ class _Evaluation:
         return [Row(labels, np.ones(len(self.times)), ~any_present)]
 
     def timestamp(self, expression: Expression) -> list[Row]:
-        """Evaluate PromQL's `timestamp()`: the sample times for a selector, else the evaluation times."""
+        """Evaluate PromQL's `timestamp(expression)`.
+
+        For a plain metric selector, return when each sample was recorded. Otherwise return the query's evaluation
+        times.
+        """
         if isinstance(expression, Selector):
             return [row.with_values(row.values) for row in self._instant(expression, times_only=True)]
         return [row.with_values(np.where(row.present, self.times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
-        """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or else NaN."""
+        """Evaluate PromQL's `scalar()` on the series in `rows`.
+
+        At each evaluation time, the result is NaN unless exactly one series has a value. Then it is that value.
+        """
         if not rows:
             return np.full(len(self.times), np.nan)
         present = np.array([row.present for row in rows])
@@ -309,9 +319,10 @@ def _aggregate_rows(operator: str, labels: Labels, rows: Sequence[Row], paramete
 
 
 def _extremes(rows: Sequence[Row], amount: Floats, *, largest: bool) -> list[Row]:
-    """Evaluate `topk` or `bottomk`: keep each row at the times when it is among the `amount` largest or smallest.
+    """Evaluate PromQL's `topk` (if `largest`) or `bottomk` on the series in `rows`.
 
-    NaN ranks last.
+    `amount` holds k for each evaluation time. A series is marked as absent whenever its value does not rank among the
+    first k. NaN ranks last.
     """
     values, present = np.array([row.values for row in rows]), np.array([row.present for row in rows])
     keys = np.where(np.isnan(values), np.inf, -values if largest else values)
@@ -342,9 +353,10 @@ def _compute(operator: str, left: Floats, right: Floats) -> Floats:
 
 
 def _apply_operator(node: Binary, row: Row, left: Floats, right: Floats, kept: Floats) -> Row:
-    """Apply a binary operator to `left` and `right`, and return the result with the labels of `row`.
+    """Apply the PromQL operator of `node` to `left` and `right`, and return a series with the labels of `row`.
 
-    A comparison without `bool` is a filter: it returns the values `kept` where it is true.
+    A comparison without PromQL's `bool` modifier, such as `x > 5`, filters instead of giving 0 or 1. The result then
+    has the values `kept` (here, those of `x`), and is absent wherever the comparison is false.
     """
     result = _compute(node.operator, left, right)
     if node.operator not in COMPARISONS or node.as_bool:
@@ -384,7 +396,10 @@ def _presence(rows: Iterable[Row], matching: Matching) -> dict[Labels, Flags]:
 
 
 def _match_vectors(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
-    """Apply a binary operator to two PromQL vectors, pairing their series by the labels used for matching."""
+    """Apply the binary operator of `node` to two PromQL vectors, pairing the series that have equal labels.
+
+    The operator's `on` or `ignoring` clause determines which labels are compared.
+    """
     swapped = node.matching.many == "right"
     many, one = (right, left) if swapped else (left, right)
     partners = _merge_by_key(node, one)
@@ -407,9 +422,10 @@ def _result_labels(matching: Matching, row: Row, partner: Row) -> Labels:
 
 
 def _merge_by_key(node: Binary, rows: Iterable[Row]) -> dict[Labels, Row]:
-    """Merge rows that have the same matching key, such as successive incarnations of a worker.
+    """Index the series in `rows` by the labels on which the PromQL operator `node` pairs its operands.
 
-    Raises QueryError if two such rows have a value at the same time.
+    Series that agree on these labels, such as those of a worker before and after a restart, are merged. Raises
+    QueryError if two of them have a value at the same time, because the pairing would be ambiguous.
     """
     found: dict[Labels, Row] = {}
     for row in rows:

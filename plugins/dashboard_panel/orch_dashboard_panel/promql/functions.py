@@ -1,6 +1,7 @@
 """PromQL's functions, as pure functions on arrays. The formulas are those of Prometheus' promql/functions.go.
 
-A range function receives one series and, for each time of the grid, the window ``begin:end`` of its points.
+A range function, such as `rate(x[5m])`, computes one result for each of the query's evaluation times. Its input is a
+`Windows` object, which holds the samples of one series and marks those in the range before each evaluation time.
 """
 
 import math
@@ -20,7 +21,11 @@ EXTRAPOLATION_THRESHOLD = 1.1  # extrapolate to a window's edge if it is within 
 
 @dataclass(frozen=True, slots=True)
 class Windows:
-    """The points of one series, with the slice `begin:end` that a range such as `[5m]` selects at each query time."""
+    """The samples of one metric series, with the time windows that a PromQL range such as `[5m]` selects.
+
+    There is one window for each of the query's evaluation times. Window `k` ends at the time `grid[k]`, is `range_s`
+    seconds long, and contains the samples `values[begin[k]:end[k]]`.
+    """
 
     times: Floats
     values: Floats
@@ -35,7 +40,7 @@ class Windows:
         return self.end - self.begin
 
     def each(self, compute: Callable[[Floats], float]) -> Floats:
-        """Apply `compute` to the values of each window. An empty window gives NaN."""
+        """Apply `compute` to the sample values in each time window of the query. An empty window gives NaN."""
         result = np.full(len(self.grid), np.nan)
         for k, (begin, end) in enumerate(zip(self.begin.tolist(), self.end.tolist(), strict=True)):
             if end > begin:
@@ -48,7 +53,10 @@ RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]
 
 
 def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
-    """Compute `rate`, `increase` or `delta` for each window, like extrapolatedRate in Prometheus."""
+    """Compute PromQL's `rate`, `increase` or `delta` for each time window, like extrapolatedRate in Prometheus.
+
+    With `counter`, a decrease is treated as a counter reset. `per_second` divides the change by the window's length.
+    """
     values = _without_resets(windows.values) if counter else windows.values
     ok = windows.counts >= 2
     first, last = np.where(ok, windows.begin, 0), np.where(ok, windows.end - 1, 0)
@@ -89,7 +97,7 @@ def _instant(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
 
 
 def _fit(windows: Windows) -> tuple[Floats, Floats]:
-    """Fit a least-squares line to each window, and return the slopes and the values at the windows' right edges."""
+    """Fit a least-squares line to each time window's samples. Return the slopes and the values at the windows' ends."""
     slopes, values = np.full(len(windows.grid), np.nan), np.full(len(windows.grid), np.nan)
     for k, (begin, end) in enumerate(zip(windows.begin.tolist(), windows.end.tolist(), strict=True)):
         if end - begin >= 2:
@@ -106,7 +114,10 @@ def _changes(values: Floats) -> float:
 
 
 def _predict(windows: Windows, ahead_s: Floats) -> Floats:
-    """Compute `predict_linear`: the fitted value `ahead_s` after the evaluation time, regardless of any `offset`."""
+    """Compute PromQL's `predict_linear`: extrapolate each time window's linear trend by `ahead_s` seconds.
+
+    The seconds count from the query's evaluation time, even if an `offset` modifier has shifted the window.
+    """
     slopes, values = _fit(windows)
     return values + slopes * (ahead_s + windows.offset_s)
 
@@ -178,7 +189,7 @@ def quantile(q: float, values: Floats) -> float:
 def histogram_quantile(q: float, bounds: Floats, counts: Floats) -> float:
     """Estimate the `q`-quantile from cumulative bucket counts, interpolating linearly within a bucket.
 
-    `bounds` must be increasing and end with infinity.
+    `bounds` are the buckets' upper bounds. They must be increasing and end with infinity.
     """
     if len(bounds) < 2 or not math.isinf(bounds[-1]) or math.isnan(q):
         return math.nan
