@@ -1,9 +1,9 @@
-"""Cluster bootstrap: how the replicas agree on the first configuration before any of them may lead.
+"""How the replicas of a new Raft group agree on their first configuration (list of members) before any election.
 
-Raft assumes that the first configuration is given (section 6 of the paper). Here a configuration contains disk ids,
-which are drawn at random when a replica first starts, so the replicas have to exchange them. A replica with an empty
-disk cannot tell whether it is new or has lost its data. The rule is therefore strict: **a replica without a log may
-campaign only if all others, not just a majority, have persisted its disk id**. As long as one of them keeps that
+Raft assumes that the first configuration is given (section 6 of the Raft paper). Here a configuration contains disk
+ids, which are drawn at random when a replica first starts, so the replicas have to exchange them. A replica with an
+empty disk cannot tell whether it is new or has lost its data. The rule is therefore strict: **a replica without a log
+may campaign only if all others, not just a majority, have persisted its disk id**. As long as one of them keeps that
 record, another disk under the same replica id is refused.
 
 1. A new replica introduces itself to all others. Once it has introductions from all of them, it persists their disk
@@ -25,13 +25,19 @@ from orch_core.contracts.ids import CoordinatorId
 
 
 def first_configuration(voters: Disks) -> Configuration:
-    """Return a new Raft group's configuration, with a group id that is a hash of the ids of the voters' logs."""
+    """Return the first list of members of a new Raft group, with a group id that is a hash of `voters`.
+
+    `voters` maps each initial member to the random id that its log got when it was created.
+    """
     digest = hashlib.sha256(repr(sorted(voters.items())).encode()).digest()
     return Configuration(voters, group=int.from_bytes(digest[:8]))
 
 
 class Bootstrap:
-    """A replica's state while the members of a new Raft group exchange the random ids of their logs (disk ids)."""
+    """A replica's state while the members of a new Raft group exchange the random ids of their logs (disk ids).
+
+    `me` is this replica's id, `disk` is the id of its log, and `others` are the other initial members.
+    """
 
     def __init__(self, me: CoordinatorId, disk: DiskId, others: Sequence[CoordinatorId]) -> None:
         self._me, self._disk, self._others = me, disk, others
@@ -44,12 +50,20 @@ class Bootstrap:
 
     @property
     def is_refused(self) -> bool:
-        """Whether a peer knows this replica by the id of another log, which means that this replica lost that log."""
+        """Whether this replica is barred from forming a new Raft group, because it has lost an earlier log.
+
+        Each log gets a random id when it is created. If a peer has stored a different log id for this replica, the
+        replica must have had another log before.
+        """
         known = [configuration.get(self._me, NO_DISK) for _, configuration in self._introductions.values()]
         return any(disk not in (NO_DISK, self._disk) for disk in known)
 
     def record_introduction(self, peer: CoordinatorId, disk: DiskId, voters: Disks) -> None:
-        """Record the id of a peer's log and the voters that it has stored, if `peer` is an initial member."""
+        """Record the message with which `peer` introduced itself, if it is an initial member of the new Raft group.
+
+        `disk` is the random id of the peer's log. `voters` maps the replicas that the peer has stored so far to the ids
+        of their logs.
+        """
         if peer in self._others:
             self._introductions[peer] = disk, voters
 
@@ -61,6 +75,9 @@ class Bootstrap:
         """Return the voters that this replica must store next to form a new group, or None if it must wait or is done.
 
         The replica first stores all other members. It adds itself once they have all stored the id of its log.
+
+        `persisted` has the voters that it has stored so far. Both `persisted` and the result map replica ids to the
+        random ids of the replicas' logs.
         """
         if self.missing or self._me in persisted:
             return None

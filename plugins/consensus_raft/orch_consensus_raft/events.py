@@ -31,7 +31,7 @@ class Proposal:
 class Persisted:
     """An input of the Raft node: all disk writes (`Persist` effects) up to number `sequence` are durable.
 
-    The messages that waited for these writes have been sent.
+    The caller must already have sent the messages that were held back until these writes finished (`Persist.then`).
     """
 
     sequence: int
@@ -70,8 +70,8 @@ class Replace:
 class AddLearner:
     """A request that the leader of `term` add `replica`, which listens on `address`, as a non-voting learner.
 
-    `founders` has the addresses that the leader was started with. They are stored in the configuration, so that
-    replicas that join later can reach the initial members.
+    `founders` maps replica ids to addresses, as given to the leader at its startup. These addresses are stored in the
+    configuration, so that replicas that join later can reach the initial members.
     """
 
     term: Term
@@ -82,7 +82,7 @@ class AddLearner:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """A request that the leader of `term` make the learner `replica` a voter."""
+    """A request that the leader of `term` turn `replica` from a non-voting member (learner) into a voter."""
 
     term: Term
     replica: CoordinatorId
@@ -129,8 +129,10 @@ class Send:
 class Persist:
     """An output of the Raft node: write state to disk, and afterwards send the messages in `then`.
 
-    The driver first writes `state`. If there is a `snapshot`, it replaces the log. The driver then writes `entries`,
-    starting at index `first`. If `writes` is false, nothing is written, and the messages only wait for earlier writes.
+    The node's caller first writes `state`. If `snapshot` is set, the snapshot replaces the stored log. The caller then
+    writes `entries`, starting at log index `first`. If `writes` is false, nothing is written, and the messages only
+    wait for earlier writes. `sequence` numbers this output, so that the caller can report its completion with a
+    `Persisted` event.
     """
 
     sequence: int
@@ -151,7 +153,10 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class Lead:
-    """An output of the Raft node: this replica leads `term` and has committed its first entry of that term."""
+    """An output of the Raft node: this replica leads `term` and has committed its first entry of that term.
+
+    `document` is the latest committed version of the replicated state, or None if there is none yet.
+    """
 
     term: Term
     document: Committed | None

@@ -1,8 +1,8 @@
 """A replica's in-memory Raft log: a snapshot of everything committed, and a short tail of uncommitted entries.
 
-An entry carries the whole document, so it supersedes all earlier documents. The log therefore compacts each entry into
-the snapshot as soon as it is committed, and the snapshot's index *is* the commit index. The tail seldom has more than
-one entry.
+An entry carries the whole replicated state (the document), so it supersedes all earlier versions. The log therefore
+compacts each entry into the snapshot as soon as it is committed, and the snapshot's index *is* the commit index. The
+tail seldom has more than one entry.
 """
 
 from collections.abc import Sequence
@@ -16,8 +16,9 @@ from orch_core.contracts.ids import Term
 class Log:
     """A Raft log, made of the committed snapshot `base` and the uncommitted entries after it.
 
-    Indices start at 1, and nothing at or below `base.index` can change. `configuration` is the newest configuration in
-    the log, committed or not, because a configuration takes effect as soon as it is appended (thesis 4.1).
+    Indices start at 1, and nothing at or below `base.index` can change. `configuration` is the newest list of members
+    in the log, committed or not, because a configuration takes effect as soon as it is appended (Ongaro's Raft thesis,
+    section 4.1).
     """
 
     def __init__(self, saved: PersistentState) -> None:
@@ -69,8 +70,9 @@ class Log:
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> int | None:
         """Store `entries` after `prev_index`, and return the first index that changed, or None if none did.
 
-        A conflicting entry is removed with all that follow it. A matching entry keeps its successors, because a delayed
-        message must not shorten the log (5.3). Compacted entries match by the Leader Completeness Property.
+        An existing entry whose term differs from the new entry's is removed, with all entries after it. Otherwise
+        nothing is removed, because a delayed message must not shorten the log (Raft paper, section 5.3). Indices that
+        the snapshot covers are skipped: they are committed, so Raft guarantees that the leader has the same entries.
         """
         for index, entry in enumerate(entries, prev_index + 1):
             if index <= self.base.index or self.term_at(index) == entry.term:
@@ -91,7 +93,10 @@ class Log:
         self.configuration = configuration
 
     def install(self, snapshot: Snapshot) -> None:
-        """Install a newer snapshot, keeping later entries if the log matches the snapshot's last entry (section 7)."""
+        """Replace the log's snapshot with a newer one from the leader (Raft paper, section 7).
+
+        Entries after `snapshot` are kept only if the log has an entry with the snapshot's index and term.
+        """
         if self.term_at(snapshot.index) == snapshot.term:
             del self._tail[: snapshot.index - self.base.index]
         else:

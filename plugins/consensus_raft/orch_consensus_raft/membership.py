@@ -1,17 +1,18 @@
-"""Membership changes: the configuration that follows a request to add, promote, remove or replace a replica.
+"""The rules for adding, promoting, removing and replacing replicas in a Raft configuration (list of members).
 
-**One change at a time** (thesis 4.1). A configuration takes effect as soon as it is in a replica's log, and differs
-from its predecessor by at most one voter, so their majorities overlap. A leader begins a change only when the previous
-one is committed, and so is an entry of its own term. Without the second rule, two leaders could each make a different
-change to the same configuration, and the majorities of those two need not overlap.
+**One change at a time** (Ongaro's Raft thesis, section 4.1). A configuration takes effect as soon as it is in a
+replica's log, and differs from its predecessor by at most one voter, so their majorities overlap. A leader begins a
+change only when the previous one is committed, and so is an entry of its own term. Without the second rule, two leaders
+could each make a different change to the same configuration, and the majorities of those two need not overlap.
 
-**Learners** (thesis 4.2.1) receive the state, but do not count towards a quorum and do not campaign. A candidate uses
-its own configuration to decide whose votes count. Every replica answers every candidate and follows every leader,
-because its log may lack the entry that added the sender, or the entry that promoted the replica itself.
+**Learners** (Ongaro's Raft thesis, section 4.2.1) receive the state, but do not count towards a quorum and do not
+campaign. A candidate uses its own configuration to decide whose votes count. Every replica answers every candidate and
+follows every leader, because its log may lack the entry that added the sender, or the entry that promoted the replica
+itself.
 
-**Only voters receive uncommitted entries.** All others receive snapshots, which are no larger. A replica that does not
-campaign must not have the newest log: it would refuse its vote to a candidate that still counts it as a voter, and a
-majority of running replicas could be left without a leader.
+**Only voters receive uncommitted entries.** All others receive snapshots, which are no larger than an entry, because
+both hold the whole replicated state. A replica that does not campaign must not have the newest log: it would refuse its
+vote to a candidate that still counts it as a voter, and a majority of running replicas could be left without a leader.
 
 **Removal.** A leader never removes itself, so it is always a voter of its own configuration. A removed replica lacks
 the committed entry that removed it, so it cannot win a pre-vote and never raises its term again. A leader ignores its
@@ -23,10 +24,11 @@ new disk. The quorum size stays the same, so the quorums of two successive confi
 disk. A leader sends the committed state to whichever disk answers. It adds a new disk once that disk holds everything
 committed, including the removal of the old disk, so a delayed message from the old disk cannot add the old disk again.
 
-**Leadership transfer** (thesis 3.10). The leader continues to commit until the successor has confirmed that it holds
-the log and no entry is uncommitted. It then steps down and sends `Handover` to the voters, which ends their leases. The
-successor starts an ordinary pre-vote at once. No message overrides a lease or skips the pre-vote, so a delayed
-`Handover` cannot depose a leader.
+**Leadership transfer** (Ongaro's Raft thesis, section 3.10). The leader continues to commit until the successor has
+confirmed that it holds the log and no entry is uncommitted. It then steps down and sends `Handover` to the voters,
+which ends their leases (the time after a leader's message during which a replica refuses to vote). The successor starts
+an ordinary pre-vote at once. No message overrides a lease or skips the pre-vote, so a delayed `Handover` cannot depose
+a leader.
 
 **Groups.** Two groups can have the same token and the same replica ids. A job may bootstrap a new group after losing
 its quorum, and a group's only initial member bootstraps again after losing its disk. The logs of such groups are
@@ -60,7 +62,7 @@ class PeerHealth:
 
 @dataclass(slots=True)
 class PendingTransfer:
-    """A leadership transfer in progress. The leader aborts it when the node's logical clock passes `deadline`."""
+    """A leadership transfer to `successor` that is in progress. The leader aborts it at the time `deadline`."""
 
     successor: CoordinatorId
     index: int  # the leader's last index when the transfer began
@@ -79,8 +81,14 @@ def assess_peers(
 ) -> PeerHealth:
     """Return which of the leader's peers respond, which have caught up, and which may still be alive.
 
-    `timeout_s` is the election timeout. A peer counts as responding by the real time `now`, but as dead only by the
-    logical time `clock`, which barely advances during a stall. A leader that was stalled therefore refuses changes.
+    Args:
+        leader: The leader's own id.
+        configuration: The current members of the Raft group.
+        peers: Each peer's replication progress and time of last response.
+        now: The monotonic time in seconds, which decides whether a peer has responded recently.
+        clock: The time in seconds on a clock that barely advances while the leader's process is stalled. It decides
+            whether a peer is presumed dead, so that the leader's own stall cannot make a peer look dead.
+        timeout_s: The election timeout, which is the maximum age of a recent response.
     """
     responding, caught_up, maybe_alive = set(), {}, set()
     for peer, progress in peers.items():
@@ -96,7 +104,11 @@ def assess_peers(
 
 
 def next_configuration(configuration: Configuration, change: Change, health: PeerHealth) -> Configuration | Refuse:
-    """Return the configuration after `change`, which is equal to `configuration` if the change was already made."""
+    """Return the Raft group's list of members after `change`, or a refusal if the change is invalid or unsafe.
+
+    The result equals `configuration` if the change was already made. `health` shows which replicas currently respond
+    and have caught up with the leader.
+    """
     match change:
         case AddLearner():
             return _add_learner(configuration, change)
@@ -156,7 +168,8 @@ def _require_quorum(
 ) -> Configuration | Refuse:
     """Return `configuration` if a majority of its voters respond, and a refusal otherwise.
 
-    Without that majority, the new configuration could be neither committed nor undone.
+    Without that majority, the new configuration could be neither committed nor undone. `action` describes the change
+    for the refusal's message, such as "removing c1".
     """
     silent = sorted(configuration.voters.keys() - responding)
     if len(configuration.voters) - len(silent) >= configuration.majority:

@@ -1,9 +1,9 @@
 """Raft's messages and persistent records, and their binary encoding.
 
-Four messages are the paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is not a
-separate message: an entry holds a whole document, so a snapshot is no larger than an entry and travels in `Append`. The
-fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `bootstrap`. The sixth,
-`Handover`, transfers the leadership; see `membership`.
+Four messages are the Raft paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is not
+a separate message: an entry holds the whole replicated state, so a snapshot is no larger than an entry and travels in
+`Append`. The fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `bootstrap`. The
+sixth, `Handover`, transfers the leadership; see `membership`.
 
 The encoding is big-endian and versioned. Decoding checks everything that can be checked without a log and raises
 MalformedMessage, so the state machine only sees self-consistent messages.
@@ -35,8 +35,9 @@ Disks = Mapping[CoordinatorId, DiskId]
 class Configuration:
     """The voting and non-voting members of a Raft group (section 6 of the Raft paper; 4.1 of Ongaro's thesis).
 
-    `voters` maps each voter to the random id of its log (its disk id), so a voter that loses its log loses its vote.
-    `addresses` is empty until a member is added, because the initial members get each other's addresses at startup.
+    `voters` maps each voter to the random id of its log (its disk id). A voter that loses its log creates a new log
+    with another id, so its votes no longer count. `addresses` is empty until a member is added, because the initial
+    members get each other's addresses at startup.
     """
 
     voters: Disks = field(default_factory=dict)
@@ -66,7 +67,8 @@ class Configuration:
 class Entry:
     """A Raft log entry: a new version of the replicated state (`document`), or a new list of members.
 
-    A configuration entry leaves the document unchanged. Logs of earlier releases have entries with neither.
+    An entry with a list of members (`configuration`) leaves the replicated state unchanged. In logs that earlier
+    releases of orch wrote, both fields can be None.
     """
 
     term: Term
@@ -108,9 +110,10 @@ class PersistentState:
 
 @dataclass(frozen=True, slots=True)
 class VoteRequest:
-    """Raft's RequestVote message (section 5.2), or a PreVote message (thesis 9.6) if `pre` is true.
+    """A candidate's request for a vote in `term`: Raft's RequestVote message (Raft paper, section 5.2).
 
-    A PreVote asks whether the sender would win `term`, and changes no replica's term.
+    If `pre` is true, the message is a PreVote, which only asks whether the sender would win, and changes no replica's
+    term (Ongaro's Raft thesis, section 9.6).
     """
 
     term: Term
@@ -135,7 +138,7 @@ class VoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """An AppendEntries message (5.3) that may also carry a snapshot, as InstallSnapshot does (7).
+    """Raft's AppendEntries message, with which the leader sends log entries and, if needed, a snapshot to a follower.
 
     Without entries or a snapshot it is a heartbeat. With a snapshot, `prev_index` and `prev_term` are the snapshot's.
     `quorum` is whether the leader was in contact with a majority.
@@ -169,8 +172,9 @@ class AppendReply:
 class Introduction:
     """A message with which replicas exchange the random ids of their logs (disk ids), to form a new Raft group.
 
-    A replica that is not a voter sends this message, and a voter replies with its own. `bootstrap` explains why
-    `voters` may lack the sender.
+    A replica that is not a voter sends this message, and a voter replies with its own. `voters` maps the voters that
+    the sender has stored to the ids of their logs. An initial member lists itself only after all others have stored the
+    id of its log.
     """
 
     voters: Disks
@@ -178,7 +182,7 @@ class Introduction:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A notice that the leader of `term` has stepped down, and that `successor` should campaign at once."""
+    """A notice that the leader of `term` has stepped down, and that `successor` should start an election at once."""
 
     term: Term
     successor: CoordinatorId
@@ -254,7 +258,10 @@ def decode(data: bytes) -> Message:
 
 
 def encode_update(saved: PersistentState, first: int, *, has_snapshot: bool) -> bytes:
-    """Encode a write-ahead log update: the hard state, an optional snapshot, and entries from index `first`."""
+    """Encode the term, vote, commit index and entries of `saved` as one update for the write-ahead log.
+
+    `first` is the log index of the first entry. The snapshot of `saved` is included only if `has_snapshot` is true.
+    """
     state, vote = saved.state, (saved.state.vote or "").encode()
     parts = [_STATE.pack(state.term, state.commit, len(vote)), vote, b"\1" if has_snapshot else b"\0"]
     if has_snapshot:

@@ -132,7 +132,10 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Raft's timing parameters, in seconds. Election timeouts are drawn from [election_s, 2 * election_s)."""
+    """Raft's timing parameters, in seconds. Election timeouts are drawn from [election_s, 2 * election_s).
+
+    When several replicas would start an election at once, they start `stagger_s` apart to avoid a split vote.
+    """
 
     heartbeat_s: float = 0.1
     election_s: float = 0.3
@@ -144,8 +147,10 @@ class Node:
     """The Raft state machine of one replica.
 
     Call :meth:`handle` for every event and at `deadline`, and carry out the effects that it returns. `peers` are the
-    group's initial members, and matter only until the replica has a configuration. If `joins` is true, the replica
-    skips the bootstrap and waits for a leader to add it.
+    group's initial members, and matter only until the replica has stored a list of members. If `joins` is true, the
+    replica forms no new group, and waits for the leader of an existing group to add it. `me` is this replica's id,
+    `saved` is its state from disk, and `now` is the monotonic time in seconds. `random` returns numbers in [0, 1),
+    which randomize the election timeouts.
     """
 
     def __init__(
@@ -237,7 +242,7 @@ class Node:
         return self._drain_effects()
 
     def has_quorum(self, now: float) -> bool:
-        """Return whether a majority was reachable within the last election timeout, in real time.
+        """Return whether a majority of the voters was reachable within one election timeout before the time `now`.
 
         A leader counts its peers and itself. A follower relies on its leader's latest report.
         """
@@ -253,7 +258,7 @@ class Node:
     def unresponsive_peers(self, timeout_s: float) -> tuple[CoordinatorId, ...]:
         """Return the peers that have not responded to this leader for `timeout_s`. Only a leader reports any.
 
-        The logical clock is used, so a stall of this replica does not count against its peers.
+        Time during which this process was stalled is mostly left out, because it could not read responses then.
         """
         if self.role is not Role.LEADER:
             return ()
@@ -330,21 +335,22 @@ class Node:
         return self.log.configuration.voters.get(peer, NO_DISK) != NO_DISK
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
-        """Return whether the candidate's log is at least as up to date as this replica's log (section 5.4.1)."""
+        """Return whether the candidate's log is at least as up to date as this replica's (Raft paper, 5.4.1)."""
         return (request.last_term, request.last_index) >= (self.log.last_term, self.log.last_index)
 
     def _may_commit(self, index: int) -> bool:
-        """Return whether the entry at `index` may be committed by counting replicas.
+        """Return whether the leader may commit the entry at `index` on the grounds that a majority has stored it.
 
-        Raft allows that only for entries of the leader's current term (section 5.4.2).
+        Raft allows that only for entries of the leader's current term (Raft paper, section 5.4.2).
         """
         return self.log.term_at(index) == self.term
 
     def _may_change(self) -> bool:
-        """Return whether a configuration change may begin, which requires that no other is uncommitted (thesis 4.1).
+        """Return whether a membership change may begin, which requires that all earlier changes are committed.
 
-        Ongaro's 2015 correction also requires a committed entry from the leader's own term. That holds here because a
-        leader's first entry carries the configuration and so counts as a change.
+        Raft also requires that the leader has committed an entry of its own term (Ongaro's 2015 correction to section
+        4.1 of his Raft thesis). The same check covers that rule: a leader's first entry repeats the list of members, so
+        it blocks other changes until it is committed.
         """
         return not self.log.has_pending_change
 
@@ -353,11 +359,11 @@ class Node:
         return progress.match >= self.log.base.index
 
     def _can_vote_for(self, candidate: CoordinatorId) -> bool:
-        """Return whether this replica has voted for nobody but `candidate` in this term (5.2)."""
+        """Return whether this replica has voted for nobody but `candidate` in this term (Raft paper, section 5.2)."""
         return self.vote is None or self.vote == candidate
 
     def _enter_term(self, term: Term, reason: str) -> None:
-        """Enter a higher term as a follower that has not voted in it (5.1)."""
+        """Enter a higher term as a follower that has not voted in it (Raft paper, section 5.1)."""
         self._step_down(reason)
         self.term, self.vote, self.leader = term, None, None
         self._state_changed = True
@@ -397,10 +403,11 @@ class Node:
                 assert_never(message)
 
     def _update_peer_disk(self, peer: CoordinatorId, disk: DiskId) -> bool:
-        """Record the id of the log (disk id) that a message from `peer` names, and return whether to process it.
+        """Record `disk`, the random id of the log that `peer` uses, and return whether to process the peer's message.
 
-        A replaced replica may still be running, so messages with another disk id are ignored while the configured disk
-        responds. When the disk id changes, the peer's replication progress is reset.
+        A replaced replica may still be running, so two processes with different logs can use the same replica id. While
+        the process whose log is registered for voting responds, the other's messages are ignored. When the recorded id
+        changes, the peer's replication progress is reset, because it described the previous log.
         """
         progress = self._progress[peer]
         if progress.disk not in (None, disk):
@@ -413,8 +420,9 @@ class Node:
     def _must_adopt_term(self, message: Message) -> bool:
         """Return whether this replica must adopt the higher term in `message`.
 
-        The term of a requested or granted pre-vote is not adopted, because no replica has entered it yet. The term of a
-        vote request is not adopted while the current leader's lease lasts.
+        A pre-vote is a trial election for a term that the candidate has not entered, so the term of a requested or
+        granted pre-vote is not adopted. The term of a real vote request is not adopted while a leader is known to be
+        active, so that the request cannot depose that leader.
         """
         match message:
             case VoteRequest():
@@ -425,7 +433,11 @@ class Node:
                 return True
 
     def _has_lease(self) -> bool:
-        """Return whether a leader is known to be active, so that votes must be refused (thesis 4.2.3)."""
+        """Return whether this replica leads, or has had a message from its leader within the minimum election timeout.
+
+        If so, the replica refuses votes, so that no candidate deposes a working leader (Ongaro's Raft thesis, section
+        4.2.3).
+        """
         if self.role is Role.LEADER:
             return True
         return self.leader is not None and self._clock - self._leader_contact < self._timing.election_s
@@ -447,7 +459,7 @@ class Node:
         self._reply(sender, VoteReply(request.term if granted else self.term, granted, request.pre, request.group))
 
     def _wins_tie(self, other: CoordinatorId, request: VoteRequest) -> bool:
-        """Return whether this replica takes priority over `other` when both start a pre-vote at the same time.
+        """Return whether this replica takes priority over `other` when both start a trial election (pre-vote) at once.
 
         If their logs are equal, the replica with the lower id takes priority.
         """
@@ -456,7 +468,7 @@ class Node:
         return in_tie_break and equal and self.id < other
 
     def _postpone_campaign(self) -> None:
-        """Postpone this replica's campaign after it has granted a pre-vote, to avoid a split vote."""
+        """Delay this replica's own candidacy after it has backed a peer in a trial election, to avoid a split vote."""
         if self.role is Role.PRECANDIDATE:
             self.role = Role.FOLLOWER
         self._election_at = max(self._election_at, self._clock + self._tie_break_s())
@@ -534,7 +546,11 @@ class Node:
             self._reply(peer, Introduction(self.log.configuration.voters))
 
     def _advance_bootstrap(self) -> None:
-        """Store the voters of a new Raft group as far as the peers' messages allow, and send them to the peers."""
+        """Take the next steps in forming a new Raft group, and send each resulting list of voters to the peers.
+
+        The replica stores the other initial members as voters once all have sent the ids of their logs. It adds itself
+        once they have all stored the id of its own log.
+        """
         if self._joins or self.log.last_index:
             return
         while (voters := self._bootstrap.next_voters(self.log.configuration.voters)) is not None:
@@ -571,7 +587,10 @@ class Node:
         )
 
     def _add_replacement_disk(self, peer: CoordinatorId) -> None:
-        """Restore the vote of `peer` after it lost its log, once the old log is revoked and the new one is current."""
+        """Let `peer`, which lost its log, vote again by registering the id of its new log in the list of members.
+
+        Does nothing until the removal of the old log's id is committed and the new log has all committed entries.
+        """
         progress, configuration = self._progress[peer], self.log.configuration
         if configuration.voters.get(peer) == NO_DISK and self._may_change() and self._is_caught_up(progress):
             assert progress.disk is not None, "it has answered"
@@ -617,7 +636,7 @@ class Node:
     # ---- elections ---------------------------------------------------------------------------------------------------
 
     def _start_pre_vote(self) -> None:
-        """Start a pre-vote: ask the peers whether they would vote for this replica (thesis 9.6)."""
+        """Start a trial election (pre-vote): ask whether the peers would vote for this replica in the next term."""
         self.role, self.leader, self._votes = Role.PRECANDIDATE, None, {self.id}
         self._tie_break_until = self._clock + self._tie_break_s()
         self._reset_election_timer()
@@ -625,7 +644,7 @@ class Node:
         self._count_votes()
 
     def _campaign(self) -> None:
-        """Enter the next term as a candidate. The replica's vote for itself counts once it is durable (5.2)."""
+        """Start an election in the next term. The replica's vote for itself counts only once it is written to disk."""
         self.role, self.leader, self._votes = Role.CANDIDATE, None, set()
         self.term, self.vote = Term(self.term + 1), self.id
         self._state_changed = True
@@ -655,7 +674,7 @@ class Node:
             self._become_leader()
 
     def _become_leader(self) -> None:
-        """Become the leader and append the first entry of the new term (5.4.2; 8)."""
+        """Become the leader and append the first entry of the new term (Raft paper, sections 5.4.2 and 8)."""
         self.role, self.leader, self._accepts_proposals = Role.LEADER, self.id, False
         self._progress = {
             peer: Progress(
@@ -678,7 +697,7 @@ class Node:
         self.role, self._accepts_proposals, self._pending_transfer = Role.FOLLOWER, False, None
 
     def _resign(self, term: Term) -> None:
-        """Step down as the leader of `term`, and delay the next campaign so that another replica is elected.
+        """Step down as the leader of `term`, and delay this replica's next candidacy so that a peer is elected.
 
         The only voter of a group remains its leader.
         """
@@ -711,7 +730,11 @@ class Node:
         return sorted((self.id, *self.others)).index(self.id)
 
     def _on_peer_connected(self, peer: CoordinatorId) -> None:
-        """Handle a new connection with `peer`: introduce this replica, send entries, or bring an election forward."""
+        """Handle a new connection with `peer` according to this replica's role.
+
+        A replica that is not a voter sends the id of its log. A leader sends the entries that the peer may lack. A
+        voter without a leader starts its next election sooner, because a majority may now be reachable.
+        """
         if peer not in self._progress:
             return
         if not self.is_voter:
@@ -749,7 +772,10 @@ class Node:
             self._send_append(peer)
 
     def _send_append(self, peer: CoordinatorId) -> None:
-        """Send `peer` the entries from its next index on, and advance that index without waiting for the reply."""
+        """Send `peer` the log entries or snapshot that it has not been sent yet, or else a heartbeat.
+
+        The leader assumes that the message arrives, so the next call continues after it without waiting for a reply.
+        """
         progress, base = self._progress[peer], self.log.base
         if not self._gets_entries(peer):
             # an older snapshot lacks the peer, which would then conclude that it was removed
@@ -775,9 +801,10 @@ class Node:
         self._sends.append(Send(peer, append))
 
     def _resend_from(self, peer: CoordinatorId, index: int) -> None:
-        """Resend entries to `peer` from `index` after a rejection.
+        """Resend the log from `index` on, after `peer` has rejected entries that did not fit onto its log.
 
-        All appends in flight are rejected alike, so repeats of the same rejection are ignored for a short time.
+        The peer also rejects the other messages that were already in flight. To avoid one resend for each of them,
+        calls with the same `index` are ignored for a short time.
         """
         progress = self._progress[peer]
         if index == progress.resent_from and self._clock < progress.resend_paused_until:
@@ -787,7 +814,7 @@ class Node:
         self._send_append(peer)
 
     def _advance_commit(self) -> None:
-        """Commit the highest entry that a majority holds, if it is from the current term (5.3, 5.4.2)."""
+        """Commit the log up to the highest entry that a majority holds, if that entry is from the current term."""
         own = self._durable_index()
         matches = sorted([own, *(progress.match for progress in self._voter_progress())], reverse=True)
         quorum_index = matches[self._majority() - 1] if len(matches) >= self._majority() else 0
@@ -847,7 +874,10 @@ class Node:
         return self._clock >= timer - RESOLUTION_S
 
     def _is_quorum_active(self) -> bool:
-        """Return whether a majority has answered within an election timeout of the logical clock (CheckQuorum)."""
+        """Return whether a majority of the voters, counting this leader, has responded within an election timeout.
+
+        Time during which this process was stalled is mostly left out, because it could not read responses then.
+        """
         active = sum(
             self._clock - progress.last_contact <= self._timing.election_s for progress in self._voter_progress()
         )

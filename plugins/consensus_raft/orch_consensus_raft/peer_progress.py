@@ -28,7 +28,10 @@ class Progress:
     def acknowledge(self, index: int, commit: int, clock: float) -> None:
         """Record that the peer holds the log up to `index`, at a time when the leader has committed up to `commit`.
 
-        A busy leader is always a little ahead, so catching up is measured in rounds (thesis 4.2.1).
+        Also update `caught_up_at`, for which `clock` is the current time in seconds. A busy leader is always a little
+        ahead, so a peer may never hold the very latest commit. The peer therefore gets a fixed target: the commit index
+        at one moment. Once it reaches the target, it counts as caught up as of that moment, and gets a new target
+        (Ongaro's Raft thesis, section 4.2.1).
         """
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)

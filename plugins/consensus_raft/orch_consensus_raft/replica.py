@@ -1,9 +1,10 @@
 """The asyncio driver of the Raft state machine, which connects it to the network, the disk and a timer.
 
-One owner task runs the node, and every input becomes an event in a bounded inbox. The owner takes all queued events,
-passes them to the node and carries out the effects. A separate thread then persists the whole batch with one write and
-one sync, while the next batch accumulates. That thread costs about 70 us per commit (0.30 against 0.22 ms, p50, 30 KB).
-It keeps heartbeats flowing during a sync, which can take seconds while a checkpoint is written to the same disk.
+A single task, the owner, runs the state machine (the node), and every input becomes an event in a bounded inbox. The
+owner takes all queued events, passes them to the node and carries out the effects. A separate thread then persists the
+whole batch with one write and one sync, while the next batch accumulates. That thread costs about 70 us per commit (a
+median of 0.30 instead of 0.22 ms for 30 KB). It keeps heartbeats flowing during a sync, which can take seconds while a
+checkpoint is written to the same disk.
 
 A failed write stops the replica: it steps down, reports the error and answers no more messages. It never acknowledged
 anything that it had not made durable.
@@ -71,7 +72,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """A request to the leader, with a future that becomes true when it is committed, or false if it was postponed."""
+    """A write, membership change or leadership transfer that is queued for the Raft node.
+
+    The future `committed` becomes true when the request succeeds. It becomes false if the request had to wait for an
+    earlier membership change and must now be submitted again.
+    """
 
     event: Request
     committed: "asyncio.Future[bool]"
@@ -137,7 +142,10 @@ class RaftLeadership(Leadership):
 
 
 class RaftReplica(Consensus, ReplicaMembership):
-    """The Raft replica in one coordinator, which runs the Raft state machine with a real network, disk and timer."""
+    """The Raft replica in one coordinator, which runs the Raft state machine with a real network, disk and timer.
+
+    `draw` returns random numbers in [0, 1), which randomize the election timeouts.
+    """
 
     encrypts = True
 
@@ -269,7 +277,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         """Submit a write or membership change and wait for its commit, or wait until a leadership transfer has begun.
 
         Raises LeadershipLost if it was not committed or the outcome is unknown, and ConfigurationError if the leader
-        rejects a change. A replica that has failed raises its failure.
+        rejects a change. If an error such as a failed disk write has stopped the replica, that error is raised.
         """
         while True:
             self._check_alive()
@@ -306,7 +314,10 @@ class RaftReplica(Consensus, ReplicaMembership):
         self._wake_owner()
 
     def _wake_owner(self) -> None:
-        """Wake the task that runs the Raft node by queueing a Tick. A full inbox wakes the task anyway."""
+        """Wake the task that runs the Raft node, by putting a `Tick` event into its queue.
+
+        If the queue is full, no event is added, because the queued events already wake the task.
+        """
         if not self._inbox.full():
             self._inbox.put_nowait(Tick())
 
@@ -418,7 +429,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         self._dropped[effect.sender] = effect.reason
 
     def _follow_configuration(self, node: Node) -> None:
-        """Connect to the members of the node's newest configuration, if it has changed."""
+        """Update the network connections to match the Raft group's list of members, if that list has changed."""
         if (configuration := node.configuration) != self._configuration:
             self._configuration = configuration
             voters, learners = ",".join(sorted(configuration.voters)), ",".join(sorted(configuration.learners))
@@ -462,7 +473,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         reach("persisted", self._saves)
 
     def _finish_write(self, node: Node) -> None:
-        """Send the messages that waited for a finished write, and notify the node.
+        """If the current disk write is done, send the messages that were held back for it and notify the Raft node.
 
         Raises OSError if the write failed.
         """

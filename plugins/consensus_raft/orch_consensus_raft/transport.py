@@ -2,10 +2,10 @@
 
 Both ends prove that they know the job's token without sending it. The acceptor sends a nonce. The dialler answers with
 its own nonce and an HMAC over both nonces, its replica id, disk id and address, and the intended peer. The acceptor
-replies with another HMAC, unless another replica was meant: one that used to listen on the same address. After that,
-length-prefixed messages flow in one direction. Sending never blocks and may drop a message, because Raft retransmits.
-An incoming message waits until the receiver has room, which slows only that sender's stream. If the spec has a
-`tls_token`, connections to addresses other than loopback use TLS.
+replies with another HMAC, unless the dialler wanted another replica that used to listen on the same address. After
+that, length-prefixed messages flow in one direction. Sending never blocks and may drop a message, because Raft
+retransmits. An incoming message waits until the receiver has room, which slows only that sender's stream. If the
+`ReplicaSpec` has a `tls_token`, connections to addresses other than loopback use TLS.
 
 A replica dials the members of its configuration. It also dials back any other replica for as long as that one is
 connected, at the address from its handshake, because it must be able to answer a peer that its log does not name yet.
@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 
 
 class _Caller(NamedTuple):
-    """The identity that a dialling replica has proved in its handshake."""
+    """The authenticated identity of a replica that has connected to this one. `disk` is the random id of its log."""
 
     id: CoordinatorId
     disk: DiskId
@@ -57,7 +57,8 @@ class _Caller(NamedTuple):
 class Transport:
     """One replica's connections to its peers.
 
-    `deliver` is awaited for each incoming message. `on_connected` and `on_reset` are called on the event loop.
+    `deliver` is awaited for each incoming message. `on_connected` is called with a peer's id when the connections to
+    and from that peer are both up, and `on_reset` when either breaks. All three run on the event loop.
     """
 
     def __init__(
@@ -100,7 +101,10 @@ class Transport:
             raise ConfigurationError(f"replica {self._me} cannot listen on {address}: {error}") from error
 
     def set_members(self, peers: Iterable[CoordinatorId], addresses: Mapping[CoordinatorId, str]) -> None:
-        """Keep connections to `peers` from now on. An address in the replica's spec overrides one in `addresses`."""
+        """Stay connected to the replicas `peers` from now on, at the network addresses in `addresses`.
+
+        An address that this replica was given at startup (`ReplicaSpec.peers`) takes precedence.
+        """
         known = {**addresses, **self._peers}
         self._members = {peer: known[peer] for peer in peers if peer in known}
         self._update_diallers()
@@ -140,10 +144,10 @@ class Transport:
     # ---- outbound connections ----------------------------------------------------------------------------------------
 
     def _update_diallers(self) -> None:
-        """Keep one connecting task for each member and each inbound peer, and cancel the rest.
+        """Start and cancel the tasks that maintain outgoing connections, so that each current peer has one task.
 
-        If a member and an inbound peer have the same id, the member's address is used, because the inbound peer may
-        belong to another group.
+        The peers are the Raft group's other members, and any replica that has connected to this one. If such a replica
+        has a member's id, the member's address is used, because the replica may belong to another group.
         """
         wanted = set() if self._aborted else set({**self._callers, **self._members}.items())
         for unwanted in self._diallers.keys() - wanted:

@@ -1,23 +1,24 @@
 """The write-ahead log: a single file with a replica's persistent Raft state.
 
-The file is a sequence of records. The first holds the format, the replica id and the disk id (see `node`). Each other
-record holds one batch of changes, written with one ``write`` and one ``fdatasync``. So only the last record can be
-incomplete, after a crash before the sync. Such a record was never acknowledged and is discarded. A damaged record that
-is followed by an intact one was synced and corrupted later. Its content cannot be recovered, and a replica that forgets
-a vote can elect a second leader, so such a log is refused.
+The file is a sequence of records. The first holds the format, the replica id and the log's random id (disk id). Each
+other record holds one batch of changes, written with one ``write`` and one ``fdatasync``. So only the last record can
+be incomplete, after a crash before the sync. Such a record was never acknowledged and is discarded. A damaged record
+that is followed by an intact one was synced and corrupted later. Its content cannot be recovered, and a replica that
+forgets a vote can elect a second leader, so such a log is refused.
 
 A record is ``magic, size, checksum of both, checksum of the body, body``. The header has its own checksum so that a
 damaged size cannot make the rest of the file look like an incomplete tail.
 
-A file that has grown large is rewritten with only the snapshot and the tail: temporary file, sync, rename, sync of the
-folder. A file that is deleted while its replica runs is rewritten from memory in the same way. A failed write or sync
-is never retried, because the kernel may drop a page that failed to sync and then treat it as clean. The log is then
-unusable until it is reopened.
+A file that has grown large is rewritten with only the snapshot and the uncommitted entries, by syncing a temporary
+file, renaming it and syncing the folder. A file that is deleted while its replica runs is rewritten from memory in the
+same way. A failed write or sync is never retried, because the kernel may drop a page that failed to sync and then treat
+it as clean. The log is then unusable until it is reopened.
 
-**A full disk** is the exception. Two *reserves* are allocated beside the log. When a write finds no room, the whole
-state is written from memory over a reserve, padded with zeros, and synced. The log's name then becomes a hard link to
-that reserve, and later records overwrite the zeros. The reserve that is the log is never the one to be overwritten, so
-the two take turns until there is room again. This needs no new block, except on a copy-on-write file system.
+**A full disk** is the only write error that the log survives. Two spare files, the *reserves*, are preallocated beside
+the log. When a write finds no room, the whole state is written from memory over a reserve, padded with zeros, and
+synced. The log's name then becomes a hard link to that reserve, and later records overwrite the zeros. The reserve that
+is the log is never the one to be overwritten, so the two take turns until there is room again. This needs no new block,
+except on a copy-on-write file system.
 """
 
 import contextlib
@@ -69,8 +70,8 @@ logger = logging.getLogger(__name__)
 class Framing:
     """A record format of the write-ahead log: a magic prefix and the checksum function that it identifies.
 
-    The magic is not valid text and is unlikely to occur in a document, so it can locate intact records after a damaged
-    one.
+    Every record starts with the bytes `magic`. They are not valid text and are unlikely to occur in the stored data, so
+    a search for them finds the intact records after a damaged one.
     """
 
     magic: bytes
@@ -157,7 +158,9 @@ class WriteAheadLog:
         return saved
 
     def write(self, batch: Sequence[Persist], state: PersistentState) -> None:
-        """Make `batch` durable. `state` is the complete state after the batch, in case the file must be rewritten.
+        """Write the state changes in `batch` to the log file and sync it.
+
+        `state` is the complete state after these changes, which is written instead if the file must be rewritten.
 
         Raises OSError, after which every later write fails, too.
         """
@@ -326,7 +329,10 @@ class WriteAheadLog:
         return _record(header) + _record(encode_update(state, state.snapshot.index + 1, has_snapshot=True))
 
     def _install(self, file: int, size: int) -> None:
-        """Rename the synced temporary file to the log's name, and append to `file` from now on."""
+        """Rename the synced temporary file to the log's name, and append to `file` from now on.
+
+        `file` is the temporary file's descriptor, and `size` is the number of bytes of records in it.
+        """
         os.rename(self._temporary, self.path)
         flush_folder(self.path.parent)
         old, self._file, self._size = self._file, file, size

@@ -24,7 +24,10 @@ def orch_add_options() -> list[Option]:
 
 @hookimpl
 def orch_count_servers(options: Mapping[str, OptionValue]) -> int:
-    """Return the number of dedicated servers. Raises ConfigurationError if the option `servers` is negative."""
+    """Return the option `servers`: the number of extra processes that act as dedicated parameter servers.
+
+    Raises ConfigurationError if the number is negative.
+    """
     return _at_least("servers", options, 0, "0 shares the parameters out among the workers")
 
 

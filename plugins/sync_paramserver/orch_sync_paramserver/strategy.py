@@ -12,7 +12,7 @@ class ParameterServer(GradientSync):
     """A strategy that keeps each parameter's optimizer state on only `copies` processes, the parameter's owners.
 
     Every worker gets the whole gradient, so the script clips, scales and logs as usual. Only a parameter's owners
-    update it, all in the same way, and the other members receive its new value.
+    update it, all in the same way, and the other processes receive its new value.
     """
 
     reads_grad_later = False

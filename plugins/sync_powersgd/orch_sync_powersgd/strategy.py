@@ -1,7 +1,7 @@
-"""PowerSGD: each gradient matrix is sent as two thin factors, in two rounds per bucket.
+"""PowerSGD gradient compression, which sends each gradient matrix as two low-rank factors, one after the other.
 
 The algorithm is from Vogels, Karimireddy and Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed
-Optimization" (2019). With M a shard's gradient matrix and Q from the previous step::
+Optimization" (2019). With M the gradient matrix of one shard (micro-batch) and Q from the previous step::
 
     P = mean(M Q), made orthonormal         round 1, which also carries vectors and small matrices uncompressed
     Q = mean(Mᵀ P)                          round 2
@@ -9,9 +9,10 @@ Optimization" (2019). With M a shard's gradient matrix and Q from the previous s
 
 This is one step of power iteration per training step. Gradients change slowly, so Q improves from step to step.
 
-**A shard's residual is the error of its own approximation**, M - P (Mᵀ P)ᵀ, whereas the paper's code keeps M - P Qᵀ.
-Both have the same mean over the shards, but the latter also includes the shard's difference from the others. That
-difference grows with the number of steps and cancels only while all residuals exist, but a dead worker's are lost.
+A residual is the compression error that is added to the next step's gradient. **A shard's residual is the error of its
+own approximation**, M - P (Mᵀ P)ᵀ, whereas the paper's code keeps M - P Qᵀ. Both have the same mean over the shards,
+but the latter also includes the shard's difference from the others. That difference grows with the number of steps and
+cancels only while all residuals exist, but a dead worker's are lost.
 
 A non-finite gradient changes no state: a GradScaler skips such a step, and it must not affect later ones.
 """
@@ -73,9 +74,10 @@ class PowerSGD(GradientSync):
         return mean
 
     def initial_factors(self, matrices: Sequence[Tensor], comm: Comm) -> list[Tensor]:
-        """Return each matrix's factor Q from the previous step, rescaled, with random values in place of zero columns.
+        """Return the factor Q from which this step's low-rank approximation P Qᵀ of each gradient matrix starts.
 
-        A column of zeros would otherwise stay zero forever.
+        Q is the previous step's factor, read from the state in `comm` and rescaled. Columns of zeros, as in the first
+        step, are replaced with random values, because power iteration cannot improve a zero vector.
         """
         like = [matrix.new_empty(matrix.shape[1], self.rank) for matrix in matrices]
         flat = flatten(like)
@@ -87,9 +89,10 @@ class PowerSGD(GradientSync):
         return [right / right.abs().amax(0) for right in rights]  # rescaled so that tiny gradients do not underflow
 
     def split(self, flat: Tensor, shapes: Sequence[torch.Size]) -> tuple[list[Tensor], list[Tensor]]:
-        """Split a flat bucket into views: the matrices worth compressing, and all other parameters.
+        """Split the concatenated gradients `flat` into views: the matrices worth compressing, and all other gradients.
 
-        A matrix is worth compressing if it is more than twice as large as its two factors together.
+        `shapes` has each gradient's shape. A matrix is worth compressing if it is more than twice as large as the two
+        low-rank factors that would replace it.
         """
         matrices, others = [], []
         for piece, shape in zip(flat.split([shape.numel() for shape in shapes]), shapes, strict=True):

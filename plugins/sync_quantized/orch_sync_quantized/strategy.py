@@ -5,12 +5,13 @@ Quantization and Encoding" (2017): a value between two levels is rounded up with
 expectation exact. No state is kept between steps, so a worker's death loses nothing.
 
 **The integers are summed in transit**, like the floats of other strategies. So the traffic does not grow with the
-number of shards, as it would if every worker received every shard's values. For this all shards use one scale, and
-their sum must fit into 8 bits. The scale is the sum of all shards' largest magnitudes in the block, so the sum cannot
-overflow.
+number of shards (micro-batches per step), as it would if every worker received every shard's values. For this all
+shards use one scale, and their sum must fit into 8 bits. The scale is the sum of all shards' largest magnitudes in the
+block, so the sum cannot overflow.
 
-The price is that the levels get coarser with each shard. The error grows no faster than that, and is averaged over the
-shards. Up to MAX_INT8_SHARDS shards, the error stays below the sampling noise of the gradient.
+The price is that the spacing of the quantization levels grows with the number of shards. The rounding error grows no
+faster than that spacing, and is averaged over the shards. Up to MAX_INT8_SHARDS shards, the error stays below the
+sampling noise of the gradient.
 """
 
 import torch
@@ -23,7 +24,10 @@ MAX_INT8_SHARDS = 32  # with more shards, values have 16 bits
 
 
 class Quantized(GradientSync):
-    """A strategy that sums gradients as stochastically rounded integers of 8 bits, or 16 bits with many shards."""
+    """A strategy that sums gradients as stochastically rounded 8-bit integers.
+
+    If a step has more than `MAX_INT8_SHARDS` shards (micro-batches), the integers have 16 bits.
+    """
 
     async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
         size = bucket.grad.numel()

@@ -17,7 +17,7 @@ def pack(indices: Tensor, values: Tensor, size: int) -> Tensor:
 
 
 def unpack(packed: Tensor, size: int) -> tuple[Tensor, Tensor]:
-    """Decode the result of :func:`pack` into indices and bfloat16 values."""
+    """Decode the result of :func:`pack` into indices and bfloat16 values. `size` is the original tensor's length."""
     counts, entries = packed.tensor_split([_blocks(size)])
     offsets, values = entries.tensor_split(2)
     starts = torch.arange(0, size, BLOCK).repeat_interleave(counts.long())

@@ -1,8 +1,9 @@
-"""Top-k sparsification: each shard sends its largest gradient entries, and adds the rest to its next gradient.
+"""Top-k sparsification: each shard (micro-batch) sends its largest gradient entries, and keeps the rest for later.
 
-This is error feedback, from Stich, Cordonnier and Jaggi, "Sparsified SGD with Memory" (2018). The threshold is
-estimated from a sample, as in Lin, Han, Mao, Wang and Dally, "Deep Gradient Compression" (2017), because sorting
-millions of values would take longer than sending them.
+The unsent rest, called the residual, is added to the shard's next gradient. This is error feedback, from Stich,
+Cordonnier and Jaggi, "Sparsified SGD with Memory" (2018). The threshold is estimated from a sample, as in Lin, Han,
+Mao, Wang and Dally, "Deep Gradient Compression" (2017), because sorting millions of values would take longer than
+sending them.
 
 An entry costs 4 bytes: 2 for its index (:mod:`orch_sync_topk.packing`) and 2 for its value as bfloat16. The rounding
 error is also carried over to the next step.
@@ -56,9 +57,11 @@ class TopK(GradientSync):
         return total.div_(comm.shards)
 
     def saves_bytes(self, grad: Tensor, shards: int) -> bool:
-        """Return whether sparsifying `grad` sends fewer bytes than all-reduce, assuming one shard per worker.
+        """Return whether sending only the largest entries of `grad` takes fewer bytes than an all-reduce of all of it.
 
-        Gathered entries go to all other workers, while a sum costs each of n workers 2 (n - 1) / n times its size.
+        `shards` is the number n of micro-batches per step, and the estimate assumes one worker for each. A worker sends
+        its selected entries n - 1 times, once to each other worker. In an all-reduce it sends 2 (n - 1) / n times the
+        size of `grad`. For a very small gradient, the result is always false.
         """
         size = grad.numel()
         return (
@@ -69,7 +72,8 @@ class TopK(GradientSync):
 def largest(grad: Tensor, ratio: float, generator: torch.Generator) -> Tensor:
     """Return the sorted indices of the entries with the largest magnitudes, about the fraction `ratio` of all entries.
 
-    Non-finite entries are always included.
+    Non-finite entries are always included. For a large `grad`, the cutoff is estimated from a random sample that is
+    drawn with `generator`.
     """
     magnitudes = grad.abs()
     sample, sample_size = magnitudes, math.ceil(SAMPLES_ABOVE_THRESHOLD / ratio)
