@@ -34,7 +34,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(args: argparse.Namespace, pages: PagesProcess | None) -> int:
     """Serve the dashboard and return the exit code.
 
-    Importing the server takes seconds. The child process `pages` starts up during that time.
+    `pages` is the Panel server process, which renders the web pages, or None if it has not been started. The slow
+    imports are inside this function so that they overlap with that process's startup.
     """
     ends_with = os.getppid() if args.until_stdin_closes else 0
     from orch_dashboard_panel.job_client import JobError

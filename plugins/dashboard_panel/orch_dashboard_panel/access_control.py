@@ -128,7 +128,7 @@ class Guard:
         return _matches_any(bearer, tokens) or _matches_any(cookie, [self._cookie_values[token] for token in tokens])
 
     def _exchange_url_token(self, scope: Scope, headers: Headers) -> Response | None:
-        """Return a redirect that sets the login cookie and removes `?token=...` from the URL.
+        """Log a browser in: return a redirect that sets the login cookie and removes `?token=...` from the URL.
 
         Return None if the URL has no valid token.
         """
@@ -159,7 +159,7 @@ def is_loopback(host: str) -> bool:
 
 
 def page_token(token: str) -> str:
-    """Derive the token that grants access to the dashboard only. The job's token cannot be recovered from it."""
+    """Derive a dashboard-only access token from the job's secret `token`, which cannot be recovered from the result."""
     return _derived(token, "page")[:32]
 
 
@@ -189,7 +189,7 @@ def _as_otlp_error(scope: Scope, answer: Response) -> Response:
 
 
 def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
-    """Return True if `origin` is one of `hosts`, or is absent, which means that no browser script sent the request."""
+    """Return whether the Origin header `origin` names one of `hosts` or is absent, as with clients such as curl."""
     if origin is None:
         return True
     sent = urlsplit(origin)
@@ -219,7 +219,11 @@ def _query(scope: Scope) -> dict[str, list[str]]:
 
 
 def _cookie(headers: Headers, name: str) -> str:
-    """Return the value of a cookie. `http.cookies` would drop all cookies if another program's is malformed."""
+    """Return the value of the request's cookie `name`, or "" if it is absent.
+
+    Browsers also send the cookies of other servers on this host. Starlette's parser is used because `http.cookies`
+    would drop all cookies if one of them is malformed.
+    """
     return cookie_parser("; ".join(headers.getlist("cookie"))).get(name, "")
 
 

@@ -208,8 +208,8 @@ class Alerts:
     def resume(self, bodies: Iterable[str], now_s: float) -> float:
         """Restore saved alerts after a restart, and return the latest time at which any of them was saved.
 
-        An alert is skipped if its rule has changed or it was saved more than MAX_DOWNTIME_S ago. The downtime does not
-        count towards the `for` duration of a pending alert.
+        `bodies` holds one JSON string per alert. An alert is skipped if its rule has changed or it was saved more than
+        MAX_DOWNTIME_S ago. The downtime does not count towards the `for` duration of a pending alert.
 
         Raises:
             ValueError, TypeError, KeyError: A body does not have the format of :meth:`serialize`.
@@ -261,7 +261,11 @@ class Alerts:
     # ---- user actions
 
     def silence(self, matchers: Iterable[str], starts_s: float, ends_s: float, creator: str, comment: str) -> Silence:
-        """Create a silence and return it. Raises RuleError if it is invalid or there are too many."""
+        """Create and return a silence, which suppresses notifications from `starts_s` to `ends_s` (Unix times).
+
+        `matchers` select the alerts by label, as in `alertname="Straggler"`. Raises RuleError if the silence is invalid
+        or there are too many silences.
+        """
         if len(self.silences) >= SILENCES_LIMIT:
             raise RuleError(f"there may be at most {SILENCES_LIMIT} silences: end some")
         parsed = tuple(matcher(text) for text in matchers)

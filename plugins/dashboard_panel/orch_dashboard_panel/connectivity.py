@@ -46,7 +46,10 @@ class NetworkPartition:
 
 @dataclass(frozen=True, slots=True)
 class Connectivity:
-    """A connectivity matrix: every directed link between `nodes` works unless it is in `cut` or `unknown`."""
+    """A matrix of the network links between the leading coordinator and the workers.
+
+    Every directed link between `nodes` works, unless it is listed in `cut` (broken) or `unknown`.
+    """
 
     leader: str
     nodes: tuple[str, ...]  # the leader first, then workers
@@ -69,7 +72,10 @@ class Connectivity:
 def compute_connectivity(
     status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False
 ) -> Connectivity:
-    """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
+    """Compute the connectivity between the leader and the workers from the job's current status and its telemetry.
+
+    `is_large` means that the job has so many workers that most send metrics rarely, so older samples are accepted.
+    """
     events = [event for event in events_with_outages(store, status, now_s) if event.name in (PARTITION, HEALED)]
     cuts = partitions(events, open_partitions(status))
     open_ends = {cut.ends for cut in cuts if cut.healed_s is None}
@@ -97,10 +103,10 @@ def compute_connectivity(
 
 
 def events_with_outages(store: Store, status: Mapping[str, Any], now_s: float) -> list[Event]:
-    """Return the store's events, with each partition that a coordinator's death has caused relabelled as an outage.
+    """Return the store's events, renaming to "outage" each network partition that was really a coordinator's death.
 
-    Until a dead coordinator has restarted, it does not respond, and agents may find no leader. Other processes report
-    these symptoms as partitions, because only the coordinator's own agent knows of the death.
+    Only the agent on the coordinator's host knows of the death. Other processes just get no response or find no leader,
+    so they wrongly report a network partition.
     """
     with store.lock:
         events = [*store.events]
@@ -126,7 +132,11 @@ def events_with_outages(store: Store, status: Mapping[str, Any], now_s: float) -
 def _most_affected(
     workers: list[Mapping[str, Any]], ends: set[tuple[str, ...]], ages: Mapping[str, float]
 ) -> list[Mapping[str, Any]]:
-    """Return the `NODES_LIMIT` workers with the most signs of broken links, in their given order."""
+    """Return the `NODES_LIMIT` workers with the most signs of broken network links, in their given order.
+
+    `ends` holds the endpoints of each current network partition. `ages` maps each worker id to the seconds since the
+    leader received that worker's last heartbeat.
+    """
     symptoms, cut_off = Counter[str](), {end for pair in ends for end in pair}
     for row in workers:
         unreachable = row.get("unreachable") or ()
@@ -140,10 +150,10 @@ def _most_affected(
 
 
 def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | None) -> tuple[NetworkPartition, ...]:
-    """Build the list of network partitions from partition and heal events, newest first.
+    """Return the network partitions whose start and end `events` report, newest first.
 
-    `present` holds the endpoints of the partitions that the leader currently reports. Unhealed partitions that are not
-    in it are omitted. If it is None, only the events count.
+    `present` holds the endpoints of the partitions that the leading coordinator currently reports. A partition that has
+    no end event and is not in `present` is omitted. If `present` is None, such partitions are kept.
     """
     found: list[NetworkPartition] = []
     for event in events:
@@ -166,7 +176,11 @@ def open_partitions(status: Mapping[str, Any]) -> frozenset[tuple[str, ...]] | N
 
 
 class _Links:
-    """A collector of the directed links that are broken (`cut`) or whose state is `unknown`."""
+    """A classifier that finds the broken (`cut`) and `unknown` network links among the workers and the leader.
+
+    `workers` maps worker ids to their entries in the job's status, and `view` lists the workers that currently train
+    together. `ends` holds the endpoints of each current network partition.
+    """
 
     def __init__(
         self, leader: str, workers: Mapping[str, Any], view: Mapping[str, Any], ends: set[tuple[str, ...]]
@@ -199,11 +213,11 @@ class _Links:
                 self.cut[down] = f"it still uses the old view {views[worker]:.0f}"
 
     def _check_non_member(self, worker: str, row: Mapping[str, Any]) -> None:
-        """Record the state of the links of a worker that is not training with the others, such as one waiting to join.
+        """Classify the network links of a worker that is not training with the others, such as one waiting to join.
 
-        A peer that has answered the worker is reachable in both directions. The other links are unknown, because
-        training workers probe only each other. If the worker is ready and a peer that it probes has not answered, the
-        link from that peer is broken.
+        `row` is the worker's entry in the job's status, which lists the peers that have answered its connection probes.
+        The links to those peers work in both directions. If the worker is ready to join and a probed peer has not
+        answered, the link from that peer is broken. The remaining links are untested, so they are marked as unknown.
         """
         others = [other for other in self.workers if other != worker]
         answered = set(row.get("reached") or ())
@@ -255,7 +269,7 @@ def _endpoints(event: Event) -> tuple[str, ...]:
 
 
 def _latest_values(store: Store, metric: str, now_s: float, late_s: float = 0.0) -> dict[str, float]:
-    """Return each worker's latest value of `metric`, omitting workers without a point for FRESH_S + `late_s`."""
+    """Return each worker's latest value of `metric`, ignoring samples older than FRESH_S + `late_s` seconds."""
     found: dict[str, tuple[float, float]] = {}
     for series in store.named(metric):
         times, values = store.points(series, now_s - FRESH_S - late_s, now_s)

@@ -23,9 +23,10 @@ PROGRAM_PATHS: Final = ("/v1/", "/healthz", "/metrics")  # paths that programs r
 
 
 def own_session() -> Path | None:
-    """Return the file that sets this session's nice value, or None if this process is not the session leader.
+    """Return the /proc file that sets the nice value of this process's Unix session.
 
-    In that case the session belongs to a shell or a test, and must be left alone.
+    Return None if this process is not the session leader. The session then belongs to a shell or a test, whose CPU
+    priority must not change.
     """
     return Path("/proc/self/autogroup") if os.getsid(0) == os.getpid() else None
 
@@ -33,11 +34,15 @@ def own_session() -> Path | None:
 class CpuPriority:
     """A controller that raises the dashboard's CPU priority while it is in use, and lowers the priority otherwise.
 
-    The session keeps its normal priority until the first call of `update`.
+    The dashboard keeps its initial priority until the first call of `update`.
     """
 
     def __init__(self, autogroup: Path | None, clock: Callable[[], float] = time.monotonic) -> None:
-        """Control the nice value in the file `autogroup`, or do nothing if that is None."""
+        """Set up control of the dashboard's CPU priority.
+
+        `autogroup` is the /proc file to which the nice value is written; with None, the priority never changes. `clock`
+        returns the current time in seconds.
+        """
         self._autogroup, self._clock = autogroup, clock
         self._requested_at = -math.inf
         self._niceness = 0
@@ -60,7 +65,7 @@ class CpuPriority:
         self._niceness = niceness
 
     def boost(self) -> None:
-        """Raise the CPU priority for BOOST_S seconds, because a user is waiting for a response or for the exit."""
+        """Raise the CPU priority for BOOST_S seconds, to speed up a response or a shutdown that a user waits for."""
         self._requested_at = self._clock()
         self.update(0)
 

@@ -1,7 +1,7 @@
-"""The dashboard's state and its periodic work: evaluating alerts, computing insights and saving history.
+"""The dashboard's state and its periodic work: evaluating alerts, computing advice and saving telemetry to disk.
 
-This module opens no ports. One task calls :meth:`DashboardState.run`. Periodic disk writes run in a thread.
-If a tick fails, the error is logged and the next tick runs as usual.
+This module opens no ports. One asyncio task runs the periodic work through :meth:`DashboardState.run`, and disk writes
+run in a thread. If one iteration fails, the error is logged and the next iteration runs as usual.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ class DashboardState:
     """The state of one job's dashboard: its telemetry store, history, alerts, insights and live feed."""
 
     def __init__(self, job: Job, rules: Path | None = None, clock: Callable[[], float] = time.time) -> None:
-        """Open the job's history and set up an empty store.
+        """Open the job's telemetry database and create an empty in-memory telemetry store.
 
         Args:
             job: The job to show.
@@ -104,9 +104,10 @@ class DashboardState:
         self.store.listeners.append(lambda event: self.feed.send("events", lambda: [self._relabel_outage(event)]))
 
     def load(self) -> None:
-        """Load the saved telemetry, silences and alerts of this job, and the telemetry of the runs that it resumed.
+        """Load the job's saved telemetry, silences and alerts, including the telemetry from before any resume.
 
-        Fetch the job's status first: it lists those runs and determines `now_s`.
+        Call `job.fetch_status` first. The status lists the folders of the earlier runs, and has a finished job's end
+        time, which determines the period to load.
         """
         self.history.load(self.store, self.now_s)
         self.load_earlier_runs()
@@ -124,9 +125,10 @@ class DashboardState:
         self._grouping.resume(self.alerts, saved_s)
 
     def load_earlier_runs(self) -> None:
-        """Load the telemetry of the job's earlier runs, unless it is already loaded.
+        """Load the telemetry from before the job was resumed, unless it is already loaded.
 
-        `load` cannot always do this, because a job that is still starting has no status that lists its runs.
+        The job's status lists the folders of the earlier runs. A job that is still starting has no status, so call this
+        method again once the status has arrived.
         """
         if self.job.earlier_runs and not self._has_earlier_runs:
             self._has_earlier_runs = True
@@ -137,7 +139,10 @@ class DashboardState:
         return list(dict.fromkeys([*EarlierRuns(self.job.earlier_runs).logged_names(), *self.history.logged_names()]))
 
     def logged(self, start_s: float, end_s: float) -> Iterator[Logged]:
-        """Yield the logged values received as telemetry for each step between `start_s` and `end_s`, in all runs."""
+        """Yield the values that the training script logged per step between the Unix times `start_s` and `end_s`.
+
+        The values come from the saved telemetry, including the telemetry from before any resume.
+        """
         yield from EarlierRuns(self.job.earlier_runs).logged(start_s, end_s, self.history.first_logged())
         yield from self.history.logged(start_s, end_s)
 
@@ -163,7 +168,7 @@ class DashboardState:
     def is_large(self) -> bool:
         """Whether the job has so many workers that the pages summarize it by host.
 
-        The value stays true if the job shrinks, because the series of the earlier workers remain.
+        The value stays true if the job shrinks, because the store still holds the metrics of all former workers.
         """
         status = self.job.status
         sizes = (len(status.get("workers") or ()), len((status.get("view") or {}).get("members") or ()))
@@ -209,7 +214,10 @@ class DashboardState:
         await self.sender.close()
 
     def reopen_read_only(self) -> None:
-        """Reopen the history database read-only after `close`. Resuming the job may move the database files."""
+        """Reopen the telemetry database after `close`, so that open browser tabs can still show the finished job.
+
+        The database is read-only from now on, because resuming the job may move its files at any time.
+        """
         self.history.reopen_read_only()
         self._due_s.clear()
         self._insights = None
@@ -217,9 +225,11 @@ class DashboardState:
     # ---- alerts
 
     def _alert(self, now_s: float) -> None:
-        """Evaluate the alert rules and send notifications.
+        """Evaluate the alert rules that are due and send notifications. `now_s` is the current Unix time.
 
-        `self.now_s` stops advancing when the job ends, so a job failure forces one final evaluation.
+        Rules are scheduled on a clock that stops when the job ends, so no rule becomes due afterwards. When the job
+        fails, all rules are therefore evaluated once more, due or not. Otherwise the alert about the failure might
+        never fire.
         """
         self._reload_rules(now_s)
         if is_last := bool(self.job.failure) and not self._has_failed:
@@ -233,9 +243,9 @@ class DashboardState:
     def _notify(self, now_s: float) -> None:
         """Send the alert notifications that are due.
 
-        A stand-in dashboard replaces the submitting host's dashboard during an outage. Afterwards the stand-in receives
-        no telemetry, so its alerts wrongly appear resolved. It then sends only the notifications of STAND_IN_ALERT,
-        until it is needed again.
+        While the host that submitted the job is down, a replacement dashboard runs on another host. When the original
+        dashboard returns, the replacement stops receiving telemetry, so its alerts wrongly appear resolved. An idle
+        replacement therefore suppresses all notifications except those about the lost host (STAND_IN_ALERT).
         """
         was_on_standby, self._is_on_standby = self._is_on_standby, self.job.stands_in and not self.job.needs_stand_in
         if was_on_standby and not self._is_on_standby:
@@ -254,9 +264,10 @@ class DashboardState:
         self.alerts.replace_rules(self.rulebook.rules)
 
     async def _measure_hosts(self, now_s: float) -> None:
-        """Record the redundancy metrics of a job whose coordinators can move between hosts.
+        """Record the metrics for alerts about lost hosts, such as how many more host failures the job can survive.
 
-        Also copy the alert rules, so that a replacement dashboard on another host can use them.
+        Also save a copy of the alert rules, so that a replacement dashboard on another host can use them. This method
+        runs only for jobs whose coordinators can move between hosts.
         """
         self._due_s[self._measure_hosts] = now_s + HOSTS_S
         status = self.job.status
@@ -283,10 +294,10 @@ class DashboardState:
         log("event=alert name=%s state=%s summary=%r", alert.name, transition.state.value, alert.summary)
 
     def describe_job(self) -> dict[str, Any]:
-        """Return the job's status.
+        """Return the job's status for the pages and the REST API.
 
-        If the job is over, the status includes `ended_s`, and the checkpoint's age is relative to that time. If
-        `orch status` has stopped answering, `received_s` is the time of its last answer.
+        If the job is over, the key `ended_s` holds its end time, and the newest checkpoint's age is measured at that
+        time. If status updates for a running job have stopped arriving, `received_s` holds the time of the last one.
         """
         status = {**self.job.status, "telemetry": self.telemetry, **({"is_large": True} if self.is_large else {})}
         if not self.job.is_over:
@@ -326,7 +337,10 @@ class DashboardState:
         return [{"id": insight.id, **asdict(insight)} for insight in shown]
 
     def events(self) -> list[Event]:
-        """Return the job's events, oldest first. A partition event caused by a failover is renamed to an outage."""
+        """Return the job's events, oldest first.
+
+        A reported network partition that was really a coordinator's death is renamed to `orch.outage`.
+        """
         return events_with_outages(self.store, self.job.status, self.now_s)
 
     def _relabel_outage(self, event: Event) -> Event:
@@ -342,7 +356,10 @@ class DashboardState:
         return self._connectivity[1]
 
     def describe_hosts(self) -> dict[str, Any]:
-        """Return the workers' summary by host, outliers first. A large job's hosts also have their current metrics."""
+        """Return a summary of each host's workers, with unusual hosts first.
+
+        In a job with more than LARGE_JOB workers, each host's entry also has its current metrics.
+        """
         summary = asdict(summarize_hosts(self.job.status))
         hosts = [{**host, "metrics": self.summaries.metrics_by_host.get(host["name"], {})} for host in summary["hosts"]]
         return {**summary, "hosts": hosts, "highest": self.summaries.highest}
@@ -424,8 +441,9 @@ class DashboardState:
         await self._write(is_last=self.job.is_over)
 
     async def save_logged(self) -> None:
-        """Write the buffered per-step logged values to the history database, which is the only place they are read
-        from.
+        """Flush the values that the training script has logged from memory to the telemetry database.
+
+        The method `logged` reads only the database, so call this method first to include the latest steps.
         """
         try:
             await asyncio.to_thread(self.history.write_logged, self.store.take_logged)
@@ -438,9 +456,10 @@ class DashboardState:
         logger.warning("event=history-failed error=%r", error)
 
     async def _write(self, *, is_last: bool) -> None:
-        """Save the alerts, the logged values and new telemetry to disk.
+        """Save the alerts, the training script's logged values and new telemetry to disk.
 
-        Normally the newest LATE_S seconds of points are held back, because more may arrive. `is_last` includes them.
+        The metric samples of the last LATE_S seconds are left for a later call, because more samples for that period
+        may still arrive. `is_last` marks the final write, which includes them.
         """
         await asyncio.to_thread(self._save_records, ALERTS, self.alerts.serialize(self.now_s))
         await self.save_logged()

@@ -21,7 +21,11 @@ EXIT_EVENTS = frozenset({DIED, EventKind.EXITED.log_name})
 
 
 class InsightQueries:
-    """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
+    """A read-only view of the telemetry store at the time `now_s`, from which advice about the job is computed.
+
+    `resumed_s` is the Unix time at which the job was resumed, or 0; earlier metrics and events are ignored. `spec`
+    holds the job's settings.
+    """
 
     def __init__(
         self, store: Store, now_s: float, resumed_s: float = 0.0, spec: Mapping[str, Any] | None = None
@@ -32,7 +36,10 @@ class InsightQueries:
         self.now_s = now_s
 
     def by(self, label: str, query: str) -> dict[str, float]:
-        """Evaluate `query` and return its values keyed by `label`, omitting NaN and keys that name an exited worker."""
+        """Evaluate a PromQL query and return a mapping from each result's value of `label` to its number.
+
+        NaN results are omitted, and so are keys that are the id of an exited worker.
+        """
         rows = evaluate(_parsed(query), self._store, np.array([self.now_s]), self._resumed_s).rows
         found = ((dict(row.labels).get(label, ""), float(row.values[0])) for row in rows)
         return {key: value for key, value in found if not np.isnan(value) and key not in self._exited_workers}
@@ -41,7 +48,8 @@ class InsightQueries:
     def _exited_workers(self) -> frozenset[str]:
         """The ids of the workers that have died or exited.
 
-        Their last points still look fresh for some seconds, and longer on a busy host.
+        Queries still return the last metric samples of such workers for some seconds, so these ids are filtered out to
+        avoid advice about a worker that no longer exists.
         """
         ended = (event.attributes.get("orch.worker") for event in self.events(np.inf) if event.name in EXIT_EVENTS)
         return frozenset(str(worker) for worker in ended if worker)
@@ -54,9 +62,10 @@ class InsightQueries:
     def line(
         self, name: str, last_s: float, fits: Callable[[Mapping[str, str]], bool] = lambda _: True
     ) -> tuple[Floats, Floats]:
-        """Return the times and values of the last `last_s` seconds of the series called `name`, including NaN.
+        """Return the times and values of the metric `name` in the last `last_s` seconds, including NaN values.
 
-        Of the series whose labels satisfy `fits`, the one with the most points is chosen.
+        `fits` filters the metric's time series by their labels. If several match, the one with the most samples is
+        used.
         """
         lines = [
             self._store.points(series, max(self.now_s - last_s, self._resumed_s), self.now_s)
@@ -73,7 +82,7 @@ class InsightQueries:
 
     @functools.cached_property
     def has_new_view(self) -> bool:
-        """Whether the membership changed in the last two minutes, which makes recent measurements atypical."""
+        """Whether the set of training workers changed in the last two minutes, which distorts recent measurements."""
         return bool(self.value("max(changes(orch_view_number[2m]))"))
 
     @functools.cached_property
@@ -87,9 +96,10 @@ class InsightQueries:
         return float(np.median([*self.by(WORKER, "orch_pass_duration_seconds").values()] or [np.inf]))
 
     def phase_shares(self) -> dict[str, float]:
-        """Return the fraction of the workers' time spent in each phase, or {} if there is too little data.
+        """Return the fraction of the workers' time spent in each phase of a step, such as "data", "forward" or "sync".
 
-        The window is the last minute or the last ten steps, whichever is longer.
+        The fractions cover the last minute or the last ten steps, whichever is longer. Return {} if there is too little
+        data.
         """
         since_s = self.now_s - max(SHARES_S, SHARES_STEPS * self.step_s)
         if self._store.phases_since_s > since_s:

@@ -183,7 +183,11 @@ def small_batch(figures: InsightQueries) -> Iterator[Insight]:
 
 
 def view_churn(figures: InsightQueries) -> Iterator[Insight]:
-    """Yield advice if workers die often. Deaths are counted per slot, because each replacement has a new worker id."""
+    """Yield advice if workers die often.
+
+    Deaths are counted per worker slot, such as `w1`. Each replacement gets a new worker id, so counting by id would
+    hide repeated deaths.
+    """
     ended = [event.attributes for event in figures.events(WINDOW_S) if event.name == DIED]
     lost = {str(one.get("orch.worker", "")) for one in ended if one.get("orch.cause") != "removed"}
     if not lost:
@@ -264,10 +268,11 @@ def slow_commit(figures: InsightQueries) -> Iterator[Insight]:
 
 
 def fragile_quorum(figures: InsightQueries) -> Iterator[Insight]:
-    """Yield advice if the number of coordinators is even or less than three.
+    """Yield advice to add coordinators if their number is even or less than three.
 
-    The number includes every coordinator that reported in the last ten minutes. A job whose coordinators can move
-    between hosts gets no advice, because orch chooses their number.
+    A majority must stay alive, so two coordinators tolerate no failure, and four tolerate no more than three do. Every
+    coordinator that sent metrics in the last ten minutes is counted. A job whose coordinators can move between hosts
+    gets no advice, because orch chooses their number.
     """
     if figures.value("last_over_time(orch_coordinators_move[10m])"):
         return
@@ -309,7 +314,8 @@ def memory(figures: InsightQueries) -> Iterator[Insight]:
 def memory_growth(figures: InsightQueries) -> Iterator[Insight]:
     """Yield advice if the workers' memory growth would exhaust a host's memory within half an hour.
 
-    The lower slope of the last two five-minute windows is used, so one large allocation or the start-up is no trend.
+    The growth rate is measured in each of the last two five-minute windows, and the lower rate is used. A single large
+    allocation affects only one window, so it is not mistaken for a leak.
     """
     growth = 'deriv(process_memory_usage_bytes{{orch_role="worker"}}[5m]{})'
     now, before = figures.by(WORKER, growth.format("")), figures.by(WORKER, growth.format(" offset 5m"))
@@ -459,7 +465,8 @@ def clock_skew(figures: InsightQueries) -> Iterator[Insight]:
 def clock_offsets(figures: InsightQueries) -> dict[str, float]:
     """Estimate how many seconds each host's clock is ahead of the other hosts' clocks; {} for a single host.
 
-    All members finish a step's last exchange at the same moment, so their timestamps differ by the clock skew.
+    All workers finish a step's gradient synchronization at about the same moment. The differences between the end times
+    that they record therefore measure the differences between their clocks.
     """
     hosts = figures.hosts
     if len(set(hosts.values())) < 2:
@@ -499,9 +506,10 @@ def telemetry_drops(figures: InsightQueries) -> Iterator[Insight]:
 
 
 def oversubscribed(figures: InsightQueries) -> Iterator[Insight]:
-    """Yield advice if a saturated host has more workers than cores.
+    """Yield advice to use fewer workers on a host whose CPUs are fully busy and that has more workers than cores.
 
-    The workers themselves must use the cores. Workers that wait for a device or for other programs do not count.
+    The workers must cause at least about half of the CPU load. Otherwise other programs are the main cause, and no
+    advice is given.
     """
     busy = figures.by(HOST, "max by (host_name) (avg_over_time(system_cpu_utilization_ratio[1m]))")
     if not any(share > BUSY for share in busy.values()):

@@ -43,8 +43,8 @@ class Job:
     def __init__(self, folder: Path, host: str = "", *, stands_in: bool = False) -> None:
         """Read `job.json` in `folder`. Raises JobError if it is missing or invalid.
 
-        `host` is this host's address for remote agents, if known. `stands_in` is true if this dashboard replaces that
-        of the submitting host.
+        `host` is the address at which the job's other hosts reach this host, if known. `stands_in` is true if this
+        dashboard runs on a worker's host, to replace the dashboard of the host that submitted the job.
         """
         self.folder, self.stands_in = folder.absolute(), stands_in
         try:
@@ -65,9 +65,9 @@ class Job:
     def is_over(self) -> bool:
         """Whether the job has ended.
 
-        A stand-in dashboard, which replaces the submitting host's dashboard, runs until its agent stops it. On a
-        worker's host, `orch status` cannot determine whether a job without a leader is still running, and alerts matter
-        most in that situation.
+        On a worker's host, `orch status` cannot distinguish an ended job from a running job that has no leading
+        coordinator. A replacement dashboard on such a host must keep sending alerts in the second case. It therefore
+        accepts the end only if a coordinator or a recorded failure confirms it.
         """
         return self.status.get("status") in FINAL and (not self.stands_in or self._is_confirmed)
 
@@ -91,9 +91,10 @@ class Job:
 
     @property
     def _is_confirmed(self) -> bool:
-        """Whether the status comes from a coordinator or includes a recorded job failure.
+        """Whether the job's status is reliable, because a coordinator sent it or it includes a recorded job failure.
 
-        A replacement dashboard on a worker's host ignores its agent's failure, because the job may still be running.
+        For a dashboard on a worker's host, a failure of that host's agent process confirms nothing, because the job may
+        still be running on other hosts.
         """
         failure = self.status.get("failure")
         return bool(self.status.get("by") or (failure and not (self.stands_in and failure.get("worker") == "agent")))
@@ -121,7 +122,10 @@ class Job:
 
     @property
     def resumed_s(self) -> float:
-        """The Unix time at which the job was resumed, or 0. Older worker ids and view numbers are from earlier runs."""
+        """The Unix time at which the job was last resumed, or 0 if it never was.
+
+        A resumed job reuses worker ids, so telemetry from before this time describes different processes.
+        """
         return self.started_s if self.earlier_runs else 0.0
 
     @property
@@ -130,17 +134,18 @@ class Job:
         return [Path(run) for run in self.status.get("continues", ())]
 
     async def fetch_status(self) -> None:
-        """Fetch the job's status once. If that fails, the status is left unchanged.
+        """Update `status` by running `orch status` once. If that fails, `status` is left unchanged.
 
-        There is no timeout, because without the status a job that ended last night would be shown at today's time.
+        There is no timeout, because the dashboard needs the status to know when a finished job ended. Without the end
+        time, charts would show the most recent minutes, in which that job has no data.
         """
         await self._read("status", "--json")
 
     async def refresh_final_status(self, *, may_run_status: bool) -> None:
-        """Update `status` if the job has just ended, because the dashboard is often closed before `watch` notices.
+        """Update `status` at the dashboard's shutdown, in case the job has ended since the last periodic update.
 
-        The result comes from the job's summary file, which is missing if the agent was killed. `may_run_status` allows
-        running `orch status` in that case.
+        The final status is read from the job's `summary.json`. That file is missing if the job's agent process was
+        killed; `may_run_status` allows falling back on `orch status` in that case.
         """
         if self.is_over:
             return
@@ -215,12 +220,20 @@ class Job:
 
 
 def name_digest(name: str) -> str:
-    """Return a hash of a job's name. A browser tab uses the hash to identify the job's dashboard without a token."""
+    """Return a hash of a job's name, for the response of `/healthz`, which needs no login.
+
+    With the hash, a browser tab can check that the server still shows the same job, without the name being published.
+    """
     return hashlib.sha256(os.fsencode(name)).hexdigest()[:16]
 
 
 def _host(described: Mapping[str, Any], *, moves: bool) -> str:
-    """Return the address of the host that submitted the job, or "" if that host cannot reach the coordinators."""
+    """Return the address at which the job's other hosts reach this host, from which the job was submitted.
+
+    `described` is the content of `job.json`. `moves` is whether the job's coordinators can move between hosts. If they
+    cannot, they run on this host, so the first coordinator's address is returned. Otherwise the result is the local
+    address that has a route to that coordinator, or "" if there is none.
+    """
     host, port = split(str(described["coordinators"][0]["address"]))
     try:
         return own_address(host, port) if moves else host

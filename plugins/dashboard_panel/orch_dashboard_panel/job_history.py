@@ -44,10 +44,11 @@ def with_span_details(history: Mapping[str, Any], spans: Sequence[Span]) -> dict
 
 
 def merge_events(store: Store, recorded: Iterable[Mapping[str, Any]], until_s: float = math.inf) -> None:
-    """Add the events that `orch history --json` lists before the time `until_s` to the telemetry store.
+    """Add the events in `recorded` that precede the Unix time `until_s` to the telemetry store.
 
-    An event that the store already has only gets its missing attributes. The added events are not saved to the
-    database, because the job's folder has them.
+    `recorded` holds events in the format of `orch history --json`. An event that the store already has only gets its
+    missing attributes. The added events are not saved to the dashboard's database, because they can be read from the
+    job's folder again.
     """
     events = [as_telemetry(fields) for fields in recorded if fields["at"] < until_s][-EVENTS_LIMIT:]
     with store.lock:

@@ -25,11 +25,11 @@ EXIT_S = 10.0  # the longest wait for a lingering dashboard to free its port
 async def linger(
     port: int, finish: Callable[[], Awaitable[None]], count_tabs: Callable[[], int], is_current: Callable[[], bool]
 ) -> None:
-    """Let the parent process exit, and return when the dashboard on `port` is no longer needed.
+    """Keep an ended job's dashboard running for its open browser tabs, and return when it is no longer needed.
 
     Args:
-        port: The port of the pages.
-        finish: The work that the parent must wait for. A dashboard that starts meanwhile waits for the port.
+        port: The dashboard's HTTP port. This function returns early if a new dashboard asks for the port.
+        finish: The shutdown work, such as saving telemetry. The parent process may exit once this work is done.
         count_tabs: Returns the number of open tabs.
         is_current: Returns whether the dashboard still shows the job's latest state.
     """
@@ -62,7 +62,7 @@ def evict(port: int) -> None:
 
 
 def _is_evicted(listener: socket.socket) -> bool:
-    """Return whether another dashboard of this user has asked for the port."""
+    """Return whether a new dashboard of the same user has connected to `listener` to ask for this dashboard's port."""
     with contextlib.suppress(BlockingIOError), listener.accept()[0] as successor:
         if _is_own(successor):
             successor.detach()
@@ -73,7 +73,8 @@ def _is_evicted(listener: socket.socket) -> bool:
 def _is_own(connection: socket.socket) -> bool:
     """Return whether the process at the other end of the socket belongs to the current user.
 
-    Another user who took over the port would receive the cookies of the open tabs.
+    The dashboard gives up its HTTP port only to the same user, because open browser tabs send their login cookies to
+    whichever server listens on that port.
     """
     _pid, user, _group = struct.unpack("3I", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return bool(user == os.geteuid())
@@ -85,7 +86,11 @@ def _address(port: int) -> str:
 
 
 def _release_parent() -> None:
-    """Let the parent process exit, and close the inherited output so that `orch run | tee` also finishes."""
+    """Notify the parent process that it need not wait for this dashboard to exit.
+
+    Also redirect stdout and stderr to /dev/null. A pipeline such as `orch run 2>&1 | tee` would otherwise not finish
+    while this process holds the pipe open.
+    """
     with contextlib.suppress(OSError):  # the parent was killed
         os.write(sys.stdout.fileno(), LINGERS)
     with open(os.devnull, "wb") as nothing:

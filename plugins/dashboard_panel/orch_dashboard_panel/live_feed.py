@@ -82,7 +82,7 @@ class Feed:
     def send(self, topic: str, data: Callable[[], Any], *, is_state: bool = False) -> None:
         """Send the result of `data()` to the subscribers of `topic`. Without subscribers, `data` is not called.
 
-        With `is_state`, a frame that equals the last one on that topic is not sent.
+        `is_state` marks the data as a snapshot, such as the job's status, which is sent only if it has changed.
         """
         subscribers = [viewer for viewer in self._viewers if topic in viewer.topics]
         if subscribers and (frame := encode(topic, data())) != self._states.get(topic):

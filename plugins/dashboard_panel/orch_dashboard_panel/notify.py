@@ -56,7 +56,7 @@ class Notification:
 
 @dataclass(slots=True)
 class _GroupState:
-    """The alerts of one name that were last sent to one receiver, and when."""
+    """The record of the last notification for one receiver and alert name: its firing alerts and its send time."""
 
     firing: dict[int, Alert] = field(default_factory=dict)  # keyed by `id(alert)`
     seen_s: float = math.inf
@@ -72,8 +72,9 @@ class Grouping:
     def resume(self, alerts: Alerts, saved_s: float) -> None:
         """Mark restored alerts as already sent, so that a restart of the dashboard does not repeat notifications.
 
-        An alert counts as sent if, when it was saved at `saved_s`, it had fired for at least the group wait and the
-        group interval.
+        `saved_s` is the Unix time at which the alerts were saved. Deliveries are not recorded, so an alert is assumed
+        to have been sent if by then it had fired for at least the receiver's batching delays (`group_wait_s` and
+        `group_interval_s`).
         """
         notifiable = _notifiable(alerts, saved_s)
         for receiver in alerts.rules.receivers:

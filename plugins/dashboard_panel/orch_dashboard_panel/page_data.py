@@ -47,7 +47,10 @@ async def serve(board: DashboardState, reader: asyncio.StreamReader, writer: asy
 
 
 async def result(board: DashboardState, kind: str, *arguments: Any) -> Any:
-    """Return the job data that a page requests by `kind`, such as "series". On failure, return a ValueError."""
+    """Answer one data request from a web page by calling the handler `KINDS[kind]` with `board` and `arguments`.
+
+    A failure is returned as a ValueError instead of being raised, so that other requests in the same batch succeed.
+    """
     try:
         found = KINDS[kind](board, *arguments)
         return await found if inspect.isawaitable(found) else found

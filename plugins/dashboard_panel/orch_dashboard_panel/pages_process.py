@@ -19,7 +19,9 @@ MAIN: Final = "import gc, runpy; gc.disable(); runpy.run_module('orch_dashboard_
 
 
 class PagesProcess:
-    """The Panel server for the job in `folder`. With `reads_ahead`, it reads all jobs before its first visit.
+    """A child process that runs the Panel server, which renders the web pages for the job in `folder`.
+
+    With `reads_ahead`, the server loads the data of all the user's jobs at startup, to speed up the first page visit.
 
     Raises:
         OSError: The process cannot be started.

@@ -1,7 +1,8 @@
-"""The routes of the pages, which pass requests on to a Panel server in a child process.
+"""The HTTP routes of the dashboard's web pages, which forward requests to a Panel server in a child process.
 
 Under `orch run` the child starts with the first visit, so a page that nobody opens costs nothing. Only requests that
-have passed the dashboard's access control reach it, and this module alone decides whether they get the owner's pages.
+have passed the dashboard's access control are forwarded. This module also selects what a visitor sees: the job's owner
+gets all jobs and the workers' logs, and other visitors get only this job, without logs.
 """
 
 import asyncio
@@ -97,7 +98,7 @@ class PagesProxy:
         return HTMLResponse(body, headers=HEADERS)
 
     async def _relay(self, viewer: WebSocket) -> None:
-        """Pass the messages of Bokeh's protocol in both directions, until one side closes."""
+        """Relay WebSocket messages between the browser `viewer` and the Panel server until either side disconnects."""
         protocols = [Subprotocol(name) for name in viewer.scope["subprotocols"]] or None
         counted = None
         self.visitors += 1

@@ -1,7 +1,8 @@
-"""The parent's side of the dashboard process: starting it, reading its addresses from a pipe, and stopping it.
+"""Starting and stopping the dashboard as a child process, and reading its addresses from a pipe.
 
-The parent holds the write end of the child's stdin. When that closes, however the parent ended, the child saves its
-history and exits. If a tab is open, the child reports on its stdout that it stays instead: see `lingering`.
+The parent holds the write end of the child's stdin, so the child sees end-of-file even if the parent is killed. The
+child then saves its telemetry and exits. If a browser tab is still open, the child keeps running instead, and reports
+on its stdout that the parent need not wait (see `lingering.py`).
 """
 
 import json

@@ -5,7 +5,8 @@
 Use it to test a new rule: real recordings reveal more mistakes than invented cases.
 
 All telemetry is loaded at the start, but a query at a given time sees no later data. So each rule can be evaluated for
-600 ticks at once, which is a hundred times faster. If there is a recording rule, all rules are evaluated tick by tick.
+600 timestamps at once, which is a hundred times faster. If there is a recording rule, the timestamps are evaluated one
+by one, because other rules may read the metric that the recording rule writes.
 """
 
 import argparse
@@ -33,9 +34,9 @@ SUBJECTS: Final = ("orch_worker", "orch_place", "host_name", "instance", "orch_p
 
 @dataclass(slots=True)
 class Finding:
-    """An alert that fired or an insight that applied during a replay, with its final text.
+    """An alert or a piece of advice that was triggered while replaying a job's recorded telemetry.
 
-    Times are seconds since the first measurement.
+    `text` is its latest message. `since_s` and `until_s` are seconds since the recording's first metric sample.
     """
 
     name: str
@@ -77,7 +78,10 @@ def replay(recorded: Store, rules: RuleFile, tick_s: int = 1) -> list[Finding]:
 
 
 class _BatchedQueries:
-    """A cache that evaluates each rule for BATCH_TICKS ticks in one query, and returns the results tick by tick."""
+    """A cache that speeds up a replay by evaluating each alert rule for BATCH_TICKS timestamps in one query.
+
+    The timestamps start at the Unix time `began_s` and are `tick_s` seconds apart.
+    """
 
     def __init__(self, began_s: float, tick_s: int) -> None:
         self._began_s, self._tick_s = began_s, tick_s

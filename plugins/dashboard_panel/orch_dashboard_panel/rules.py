@@ -72,7 +72,8 @@ class Group:
 class Inhibition:
     """A rule that suppresses notifications for some alerts while another alert fires, as in Alertmanager.
 
-    An alert that matches `targets` is muted by a firing one that matches `sources` and has the same `equal` labels.
+    An alert that matches `targets` is muted while an alert that matches `sources` fires, provided that both have the
+    same values for the labels named in `equal`.
     """
 
     sources: tuple[Matcher, ...]
@@ -140,18 +141,19 @@ class RuleBook:
 
 
 def default_rules() -> RuleFile:
-    """Return the built-in alert rules and inhibitions.
+    """Return the built-in alert rules and inhibitions (rules that mute one alert while another fires).
 
-    The inhibitions have a separate file, because Prometheus rejects a rule file that contains `inhibit_rules`.
+    The inhibitions have a separate file so that the alert rules also load in Prometheus, which rejects `inhibit_rules`.
     """
     names = ("default_rules.yaml", "default_inhibitions.yaml")
     return functools.reduce(RuleFile.__add__, [read(files(__package__).joinpath(n).read_text(), n) for n in names])
 
 
 def check_file(path: Path) -> RuleFile:
-    """Read and parse a rule file. Raises RuleError if it is unreadable, too large or invalid, or repeats a key.
+    """Read and parse an alert rule file. Raises RuleError if it is unreadable, too large or invalid.
 
-    A dashboard accepts repeated keys, because refusing the file would also switch off its receivers.
+    A duplicate YAML key is an error here. A running dashboard tolerates duplicates, because the file also configures
+    where notifications go, so rejecting the file could leave the user without notifications.
     """
     found = read(text := file_text(path), str(path))
     nodes, seen = [yaml.compose(text, yaml.SafeLoader)], set()
@@ -202,7 +204,10 @@ def read(text: str, source: str) -> RuleFile:
 
 
 def matcher(text: str, where: str = "matcher") -> Matcher:
-    """Parse a label matcher such as `severity="warning"`. Raises RuleError if it is invalid."""
+    """Parse a label matcher such as `severity="warning"`.
+
+    Raises RuleError if `text` is invalid. The error message starts with `where`, the matcher's location in its file.
+    """
     found = re.fullmatch(r"\s*([\w.]+)\s*(=~|!~|!=|=)\s*(.*?)\s*", text)
     if found is None:
         raise RuleError(f'{where}: {text!r} is not a valid matcher: write one such as severity="warning"')

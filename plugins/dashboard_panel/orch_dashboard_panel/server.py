@@ -107,7 +107,8 @@ async def serve(
         announce: Called with the `Addresses` once all ports are listening.
         ended: Set this event to shut down.
         pages: The Panel server, if it has been started in advance.
-        orphaned: Set this event when the parent process ends. The dashboard then shuts down too, or lingers.
+        orphaned: Set this event when the parent process ends. The dashboard then shuts down too, but may first
+            keep serving browser tabs that are still open.
 
     Raises:
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
@@ -133,9 +134,11 @@ async def serve_board(
     started: PagesProcess | None = None,
     orphaned: asyncio.Event | None = None,
 ) -> None:
-    """Run the web server and telemetry receivers for `board`, and close `board` at shutdown.
+    """Run the web server and telemetry receivers for `board` until `ended` is set, and then close `board`.
 
-    The other arguments are the same as for :func:`serve`.
+    `announce` is called with the `Addresses` once all ports are listening. `started` is the Panel server process, if it
+    is already running. Set `orphaned` when the parent process ends: the dashboard then shuts down too, but may first
+    keep serving browser tabs that are still open.
     """
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
@@ -188,7 +191,10 @@ async def serve_board(
 async def _show_result(
     board: DashboardState, pages: PagesProxy, addresses: Addresses, recording: contextlib.AsyncExitStack
 ) -> None:
-    """Stop recording telemetry by closing `recording`, and keep serving the job's final state to open tabs."""
+    """Stop recording telemetry, and keep serving the job's final state to open browser tabs.
+
+    `recording` holds the cleanup callbacks that stop the telemetry receivers and close the database.
+    """
     job, tasks, unsure_until = board.job, list[asyncio.Task[None]](), time.monotonic() + UNSURE_S
 
     def is_current() -> bool:
@@ -214,7 +220,10 @@ async def _show_result(
 
 
 def _waiting(board: DashboardState) -> int:
-    """Count the reasons for a higher CPU priority: viewers, receivers of alerts, and a job that is about to exit."""
+    """Return a count that is positive if someone is waiting on the dashboard, which then needs a higher CPU priority.
+
+    The count is the number of connected viewers plus the number of alert destinations, plus one if the job has ended.
+    """
     return len(board.feed) + len(board.alerts.rules.receivers) + board.job.is_over
 
 
@@ -332,7 +341,11 @@ def _listen(host: str, port: int) -> tuple[socket.socket, str]:
 
 
 def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner_token: str, note: str) -> Addresses:
-    """Return the dashboard's URLs. If the dashboard is shared with other people, omit the owner's token."""
+    """Return the dashboard's URLs and access tokens, together with `note`, a notice for the user.
+
+    `token` is the job's secret, from which a token for this job's pages is derived. `owner_token` also grants access to
+    logs and other jobs, so the main URL (`visit`) contains it only if the dashboard is not shared with other people.
+    """
     host = settings.host
     page = f"http://{joined('localhost' if host == '127.0.0.1' else host, port)}/"
     visit, notes = f"{page}?token={owner_token}", [note]

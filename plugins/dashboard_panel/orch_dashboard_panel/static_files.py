@@ -14,7 +14,7 @@ FILES_KEPT = 32  # a visit needs about a dozen, which have 1 MiB together
 
 
 class CompressedFiles(StaticFiles):
-    """A folder of static files. Compressing Bokeh's and Panel's scripts for each visit would delay the page."""
+    """A static file server that gzips scripts and style sheets once and caches the result, so pages load faster."""
 
     async def get_response(self, path: str, scope: Scope) -> Response:
         response = await super().get_response(path, scope)

@@ -25,7 +25,7 @@ class Excerpt:
 
 
 def find_logs(run_folder: Path) -> dict[str, Path]:
-    """Return the log files of one run by worker, including the remote workers that `orch run --on` started."""
+    """Return the log files in `run_folder` by worker id, including those of workers that orch started over SSH."""
     return {file.stem: file for file in run_folder.glob("logs/*.out") if _NAME.fullmatch(file.stem)}
 
 

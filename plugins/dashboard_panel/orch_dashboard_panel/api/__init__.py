@@ -102,9 +102,10 @@ class PostedQueries:
 
 
 async def _read_body(request: Request) -> bytes:
-    """Read at most BODY_LIMIT bytes of the request body.
+    """Read at most BODY_LIMIT bytes of the request body, which contains a PromQL query.
 
-    A truncated query is still longer than allowed, so validation rejects it.
+    BODY_LIMIT far exceeds the maximum query length, so a query that is cut to this size is rejected as too long instead
+    of being evaluated.
     """
     body = b""
     async for part in request.stream():

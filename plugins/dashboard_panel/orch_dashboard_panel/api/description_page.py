@@ -1,4 +1,7 @@
-"""The page at /api, which shows the OpenAPI description as plain HTML. Swagger UI would load scripts from elsewhere."""
+"""The page at /api, which shows the REST API's OpenAPI description as plain HTML.
+
+The page replaces FastAPI's Swagger UI, which would load scripts from a third-party site.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -25,7 +28,11 @@ def render(description: Schema) -> HTMLResponse:
 
 
 def _inputs(operation: Schema, components: Schema) -> list[Schema]:
-    """Return the parameters of an operation, followed by the fields of its JSON body in the same form."""
+    """Return the URL parameters and JSON body fields of one API endpoint.
+
+    `operation` is the endpoint's entry in the OpenAPI document, and `components` holds the schemas to which the entry
+    refers. Each result has the keys `name`, `in`, `required`, `schema` and `type`.
+    """
     found = [*operation.get("parameters", ())]
     for content in operation.get("requestBody", {}).get("content", {}).values():
         body = components["schemas"].get(content["schema"].get("$ref", "").rpartition("/")[2], content["schema"])

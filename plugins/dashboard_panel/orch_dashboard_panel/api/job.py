@@ -1,4 +1,4 @@
-"""API routes for the job's status, its workers, its views and their connectivity."""
+"""API routes for the job's status, its workers, its membership changes and its network connectivity."""
 
 from typing import Any
 
@@ -47,10 +47,10 @@ def router(board: DashboardState) -> APIRouter:
 
 
 def describe_views(board: DashboardState) -> list[dict[str, Any]]:
-    """Return the membership views of the current run, newest first.
+    """Return the job's views (the successive sets of training workers) since its start or last resume, newest first.
 
-    The result merges spans, events, the job's summary and its status. Spans alone are not enough, because a leader that
-    dies loses the spans of its last half second.
+    The leading coordinator reports each view as a trace span, but its unsent spans are lost if it dies. Events, the
+    job's summary and its status are merged in to fill such gaps.
     """
     since_s = board.job.resumed_s
     with board.store.lock:

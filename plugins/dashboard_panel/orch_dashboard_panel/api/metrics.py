@@ -1,6 +1,7 @@
-"""API routes for metrics: the catalogue, Prometheus-compatible queries, and the exports of points and of steps.
+"""API routes that list metrics, answer Prometheus-compatible queries, and export data.
 
-The export of steps has the values that the script logged, one row per step, as CSV or JSON Lines.
+`/export` returns metric samples. `/steps` returns the values that the training script logged, one row per training
+step, as CSV or JSON Lines.
 """
 
 import asyncio
@@ -158,10 +159,10 @@ def _chosen(known: Sequence[str], wanted: Sequence[str]) -> Sequence[str]:
 
 
 def _selected(board: DashboardState, match: str, *, strict: bool = False) -> list[Series]:
-    """Return the series that the selector `match` selects.
+    """Return the time series that match the PromQL selector `match`.
 
     Raises HTTPException (400) for an invalid selector. With `strict`, an empty result is an error too, unless the
-    selector names an orch metric that has not been sent yet.
+    selector names a built-in orch metric that has no data yet.
     """
     try:
         selector = parse(match)

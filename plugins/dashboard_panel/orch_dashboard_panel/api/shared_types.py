@@ -1,4 +1,4 @@
-"""Parameter types (times, steps, limits) and response classes that all API routes share."""
+"""Parameter types (timestamps, query resolutions, result limits) and response classes that all API routes share."""
 
 import contextlib
 import re

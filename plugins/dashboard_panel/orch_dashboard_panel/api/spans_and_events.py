@@ -88,7 +88,11 @@ def router(board: DashboardState) -> APIRouter:
 
 
 async def stored_phases(board: DashboardState, start_s: float, end_s: float) -> list[Phase]:
-    """Return the phases that begin in a period, from memory, from disk, or from the runs that the job has resumed."""
+    """Return the timed parts of training steps, such as forward passes, that begin between `start_s` and `end_s`.
+
+    Recent timings come from memory and older ones from the database. If neither has any, the databases from before the
+    job was resumed are searched.
+    """
     found = board.store.phases(start_s, end_s)
     since_s = float(np.nextafter(board.store.phases_since_s, 0.0))
     if start_s <= since_s:
