@@ -1,4 +1,4 @@
-"""API routes for actions: drain, scale, silence, acknowledge, dismiss and check rules. All require a token."""
+"""The API routes that need a token: they add or remove workers, mute alerts and insights, and validate alert rules."""
 
 import asyncio
 from typing import Annotated

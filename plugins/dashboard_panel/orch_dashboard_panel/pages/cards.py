@@ -156,7 +156,12 @@ class UrgentCard(Card):
 
 
 class Page(pn.viewable.Viewer):
-    """A page called `title` in the navigation, with a grid of `cards`. A list of cards is stacked in one cell."""
+    """A page of the dashboard, which shows cards in a grid.
+
+    Args:
+        title: The page's name in the navigation.
+        *cards: The cells of the grid. A cell is one card, or a list of cards that appear one below the other.
+    """
 
     def __init__(self, title: str, *cards: Card | list[Card]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
