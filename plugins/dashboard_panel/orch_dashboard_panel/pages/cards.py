@@ -41,9 +41,8 @@ def controls(*widgets: Any) -> pn.Row:
 def set_options(select: pn.widgets.Select, options: list[str], default: int = 0) -> None:
     """Set a dropdown's options. If the selected value is no longer offered, select `options[default]`."""
     if options != select.options:
-        select.param.update(
-            options=options, value=select.value if select.value in options else (options or [None])[default]
-        )
+        fallback = options[default] if options else None
+        select.param.update(options=options, value=select.value if select.value in options else fallback)
 
 
 def set_markup(target: pn.pane.HTML, markup: Html) -> None:

@@ -20,8 +20,15 @@ POINTS_PER_LINE, POINTS_PER_CHART = 2000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots
 SMOOTHING, MAX_SMOOTHING = 0.6, 0.99
 ZOOM_HINT: Final = "drag to zoom, double-click to reset"
-MARKERS: Final = {"failure": "x", "resume": "triangle", "spike": "diamond", "non-finite": "square", "skipped": "circle"}
-MARKERS |= {"incident": "x", "checkpoint": "inverted_triangle"}
+MARKERS: Final = {
+    "failure": "x",
+    "resume": "triangle",
+    "spike": "diamond",
+    "non-finite": "square",
+    "skipped": "circle",
+    "incident": "x",
+    "checkpoint": "inverted_triangle",
+}
 X_TOOLTIPS: Final = {STEP: "step $snap_x{0,0}", ELAPSED: "$snap_x{0,0.0} s", CLOCK: "$snap_x{local}"}
 DURATION: Final = """const span = Math.max(...ticks.map(Math.abs))
 const [size, unit] = span > 10800 ? [3600, "h"] : span > 300 ? [60, "min"] : [1, "s"]
@@ -98,9 +105,9 @@ class Chart:
         self._draw()
 
     def _new_plot(self, name: str, height: int) -> Any:
-        x_ticker = models.DatetimeTicker() if self.axis == CLOCK else models.BasicTicker(min_interval=1)
-        x_format = models.CustomJSTickFormatter(code=X_TICKS[self.axis])
-        y_format = models.CustomJSTickFormatter(code=style.NUMBER_TICKS)
+        x_ticker: Any = models.DatetimeTicker() if self.axis == CLOCK else models.BasicTicker(min_interval=1)
+        x_format: Any = models.CustomJSTickFormatter(code=X_TICKS[self.axis])
+        y_format: Any = models.CustomJSTickFormatter(code=style.NUMBER_TICKS)
         y_axis: Any = (models.LogAxis if self.is_log else models.LinearAxis)(formatter=y_format, **style.AXIS)
         plot = models.Plot(
             x_range=models.DataRange1d(range_padding=0.02, syncable=False), y_range=models.DataRange1d(syncable=False),
