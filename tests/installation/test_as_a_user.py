@@ -27,7 +27,8 @@ INSTALLATION = "docs/reference/installation.md"
 #: The README's script trains long enough for a person to kill a worker. Here it is short, and waits at a gate instead.
 EDITS = {
     "import torch\n": "import torch\nfrom orch_testing.gate import Gate\n",
-    "run.epochs(200)": "run.epochs(6)",
+    "run.epochs(80)": "run.epochs(6)",
+    "60_000": "3750",
     "optimizer.step()\n": "optimizer.step()\n        Gate.from_environment(steps=150).wait(run.step)\n",
 }
 
@@ -146,7 +147,7 @@ def train_as_the_readme_says(environment, folder, weights):
     assert (folder / "model.pt").is_file()
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
         try:
-            address = shown.stdout.readline().split()[-1]
+            address = shown.stdout.readline().split()[-1].partition("?")[0]
             scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(address))
             assert scripts and all(fetch(f"{address}{source}") for source in scripts)
         finally:
