@@ -28,5 +28,5 @@ def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_followe
         reducer=SimpleNamespace(finish_by=lambda decision: Results.of(decision, (), {})),
         owners=SimpleNamespace(values=lambda: (value,)),
     )
-    end.apply_fetched(Fetch(Step(5), donor=0, on_to=(2,)), StepWork())
+    end.apply_fetched(Fetch(Step(5), donor=0, forward_to=(2,)), StepWork())
     assert Results.decode(sent[2]).rounds[VALUES] == (value,)
