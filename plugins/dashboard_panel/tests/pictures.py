@@ -18,7 +18,7 @@ from orch_demo.scenario_context import Stage
 from orch_testing.live import LiveJob, run_job
 
 TREE = Path(__file__).parents[3]
-WIDTH, HEIGHT, MORNING_HEIGHT = 1600, 810, 580
+WIDTH, HEIGHT, MORNING_HEIGHT = 1500, 760, 580
 SETTLED_MS = 1500  # for the charts to follow a change of the layout or the theme
 TRAINING_S = 20.0  # before the kill, and after it
 
@@ -36,6 +36,7 @@ def take(address: str, target: Path, *names: str) -> None:
             for theme in ("dark",) if name == "runs" else ("dark", "light"):
                 tab.page.emulate_media(color_scheme=theme)
                 tab.page.mouse.move(0, 0)
+                tab.page.evaluate("scrollTo(0, 0)")
                 tab.page.wait_for_timeout(SETTLED_MS)
                 tab.page.screenshot(path=target / f"{name}-{theme}.png", full_page=name not in ("morning", "overview"))
         tab.close()

@@ -471,7 +471,7 @@ def folder_of(root: Path, started_s: float | None = None) -> Path:
         "agent_pid": os.getpid(),
         "coordinators": [],
         "token": "synthetic",
-        "spec": {"name": "demo"},
+        "spec": {"name": "demo", "script": "train.py", "sync": "allreduce"},
         "started_at": time.time() if started_s is None else started_s,
     }
     (folder / "job.json").write_text(json.dumps(described))

@@ -19,6 +19,7 @@ from orch_dashboard_panel.runs.series import CLOCK, STEP, Floats, Trace, TraceMa
 from orch_jobs.curve_table import EVALUATED
 
 Points = tuple[NDArray[Any], Floats]  # x and y
+CHECKPOINTS_MARKED = 10  # the newest ones; more would hide the line
 MARK_COLORS: Final = {"incident": RED, "resume": VIOLET, "checkpoint": LIME}
 
 
@@ -77,7 +78,11 @@ def _evaluations(job: JobView, *, of_losses: bool) -> list[Trace]:
 
 
 def _marks(job: JobView, axis: str) -> Iterator[TraceMark]:
-    saves, incidents, runs = (job.history[kind] for kind in ("checkpoints", "incidents", "runs"))
+    saves, incidents, runs = (
+        job.history["checkpoints"][-CHECKPOINTS_MARKED:],
+        job.history["incidents"],
+        job.history["runs"],
+    )
     found = [("checkpoint", one["step"], one["at"], f"checkpoint of step {count(one['step'])}") for one in saves]
     found += [("incident", one["step"], one["at"], one["text"]) for one in incidents]
     found += [("resume", one["first_step"], one["started_at"], f"run {one['number']} begins") for one in runs[1:]]
