@@ -6,7 +6,7 @@ partitioned or not known yet. Four rules keep their state out of the new generat
 
 1. A worker belongs to the generation in which its agent has started it, and exits when it sees another (`Member`).
 2. The leader admits no worker of another generation (`admission`), and lists none of their checkpoints.
-3. A new worker does not catch up from a member that the rollback has removed (`ClusterState.feeders`).
+3. A new worker does not catch up from a member that the rollback has removed (`ClusterState.state_sources`).
 4. No worker reads a checkpoint that the rollback has abandoned (`ancestry.after_failure`).
 """
 
