@@ -13,6 +13,8 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     # the dashboard's own Panel server, through a Unix socket in a private folder
     "plugins/dashboard_panel/orch_dashboard_panel/pages_proxy.py": {"open_unix_connection"},
     "plugins/dashboard_panel/orch_dashboard_panel/pages/reader.py": {"open_unix_connection"},
+    # the next dashboard on the same port, through a Unix socket that checks the user and carries no data
+    "plugins/dashboard_panel/orch_dashboard_panel/lingering.py": {"bind", "socket"},
     "plugins/launch_ray/orch_launch_ray/helper_client.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "plugins/testing/orch_testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
