@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 LOG: Final = "runs.log"
+PATH_HEADER: Final = "Orch-Path"  # has the path that the viewer has requested, which decides the first page
 DATA_SOCKET: Final = "data"  # the parent's, beside the socket of the child
 POLL_S = 0.02
 # Like `-m`, but without garbage collection, which would take a third of the imports' time. The server turns it on.

@@ -23,7 +23,7 @@ from websockets.typing import Subprotocol
 from orch_dashboard_panel import freed_memory, page_data
 from orch_dashboard_panel.access_control import IS_OWNER
 from orch_dashboard_panel.dashboard_state import DashboardState
-from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PagesProcess
+from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PATH_HEADER, PagesProcess
 from orch_dashboard_panel.static_files import CompressedFiles
 from orch_dashboard_panel.tasks import wait_for_any
 
@@ -81,12 +81,13 @@ class PagesProxy:
         if _is_embedded_elsewhere(request):
             raise HTTPException(403, "requests of other sites are refused")
         target = f"{_app(request)}?{quote(request.scope['query_string'], safe='%&=+')}"
+        headers = f"Host: localhost\r\n{PATH_HEADER}: {quote(request.scope['path'])}\r\n"
         self.visitors += 1
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 reader, writer = await asyncio.open_unix_connection(await self._started())
                 with contextlib.closing(writer):
-                    writer.write(f"GET {target} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+                    writer.write(f"GET {target} HTTP/1.0\r\n{headers}\r\n".encode())
                     head, _, body = (await reader.read()).partition(b"\r\n\r\n")
             if head.split()[1:2] != [b"200"]:
                 raise OSError("its server has failed")

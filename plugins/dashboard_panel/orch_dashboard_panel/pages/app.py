@@ -25,6 +25,7 @@ from orch_dashboard_panel.pages.logs import Logs
 from orch_dashboard_panel.pages.overview import Overview, OverviewDetails
 from orch_dashboard_panel.pages.reader import Reader
 from orch_dashboard_panel.pages.resources import Resources
+from orch_dashboard_panel.pages_process import PATH_HEADER
 from orch_dashboard_panel.runs import style
 from orch_dashboard_panel.runs.page import RunsPage
 from orch_dashboard_panel.runs.shared_job_cache import Snapshot
@@ -74,7 +75,8 @@ class App:
         tab.param.watch(self._on_change, ["route", "colors"])
         self._period.param.watch(self._on_change, "value")
         self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
-        reader.listeners.add(self._prepare)
+        if pn.state.headers.get(PATH_HEADER) == "/":
+            reader.listeners.add(self._prepare)
         pn.state.on_session_destroyed(lambda _: reader.listeners.difference_update({self._prepare, self._schedule}))
 
     def template(self, scope: str) -> pn.Template:
