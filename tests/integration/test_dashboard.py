@@ -17,7 +17,7 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 import orch_jobs
-from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
+from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, WAIT_MS, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.live import LiveJob, members, plain_weights
@@ -154,6 +154,8 @@ def loss_chart_is_right(tab: Tab, losses: list[float]) -> None:
     page.wait_for_function(f"{model('logged')}.data.ys[0].length === {len(losses)}")
     assert page.evaluate(f"[...{model('logged')}.data.ys[0]]") == losses
     chart = page.locator(".card-loss .bk-events")
+    # Bokeh takes a pause of 0.3 s after the button goes down for a long press, and a busy machine causes such pauses.
+    page.evaluate("ms => { Bokeh.require('core/ui_gestures').UIGestures.press_threshold = ms }", WAIT_MS)
     chart.drag_to(chart, source_position={"x": 300, "y": 40}, target_position={"x": 500, "y": 200}, steps=5)
     page.wait_for_function(f"{model('chart')}.x_range.start > 10")
     chart.dblclick()
