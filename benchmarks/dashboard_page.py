@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -33,6 +33,7 @@ from browser import CHROMIUM, MISSING, NEWEST_X, Tab, chromium  # noqa: E402
 TARGETS = {"first_visit_s": 8, "later_visit_s": 3, "kill_shown_s": 2, "cores_for_1": 0.1, "cores_for_5": 0.3}
 TARGETS |= {"memory_after_visits": 1.1, "memory_after_stay": 1.1}
 FREED_S, WARM_S = 6.0, 60.0
+IDLE_CORES = 0.1
 UPDATES = "() => [...Bokeh.documents[0].all_models].find(model => 'painted' in model)?.painted ?? 0"
 
 
@@ -52,9 +53,18 @@ def dashboard(simulated: int) -> Iterator[tuple[str, psutil.Process, LiveJob | N
         yield addresses["page"], psutil.Process(addresses["pid"]), job
 
 
+def await_idle_browser() -> None:
+    """Wait until Chromium has built a new window. That takes a second of CPU time, and is no part of a visit."""
+    chrome = next(one for one in psutil.Process().children(recursive=True) if one.name() == "chromium")
+    wait_until(lambda: cores(chrome, 0.3) < IDLE_CORES, "an idle browser", timeout_s=60, interval_s=0)
+
+
 def visit(browser: Browser, address: str) -> tuple[Tab, float]:
     """Open the Overview, and return how long it took until the charts of its first screen were visible."""
-    tab, began = Tab(browser.new_page(), address), time.monotonic()
+    tab = Tab(browser.new_page(), address)
+    if len(browser.contexts) == 1:  # other tabs keep the browser busy
+        await_idle_browser()
+    began = time.monotonic()
     tab.page.goto(address)
     tab.page.wait_for_function("() => document.documentElement.dataset.ready")  # a locator looks only twice a second
     took_s = time.monotonic() - began
@@ -67,10 +77,17 @@ def memory_mib(server: psutil.Process) -> float:
 
 
 def cores(server: psutil.Process, seconds: float) -> float:
-    processes = [server, *server.children(recursive=True)]
-    before = sum(sum(one.cpu_times()[:2]) for one in processes)
+    before = cpu_s(server)
     time.sleep(seconds)
-    return float(sum(sum(one.cpu_times()[:2]) for one in processes) - before) / seconds
+    return sum(used - before.get(pid, 0) for pid, used in cpu_s(server).items()) / seconds
+
+
+def cpu_s(parent: psutil.Process) -> dict[int, float]:
+    found = {}
+    for one in (parent, *parent.children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            found[one.pid] = sum(one.cpu_times()[:2])
+    return found
 
 
 def visits(browser: Browser, address: str, server: psutil.Process, count: int) -> dict[str, float]:
