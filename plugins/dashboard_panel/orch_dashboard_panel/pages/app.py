@@ -73,11 +73,13 @@ class App:
         self._unfinished = [*self._menu]  # the pages that this tab has not received since the job's end
         self._has_status = self._is_scheduled = self._needs_update = False
         tab.param.watch(self._on_change, ["route", "colors"])
+        tab.param.watch(lambda _: self._schedule(), "has_all_scripts")
         self._period.param.watch(self._on_change, "value")
         self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
-        if pn.state.headers.get(PATH_HEADER) == "/":
+        self._opens_overview = pn.state.headers.get(PATH_HEADER) == "/"
+        if self._opens_overview:
             reader.listeners.add(self._prepare)
-        pn.state.on_session_destroyed(lambda _: reader.listeners.difference_update({self._prepare, self._schedule}))
+        pn.state.on_session_destroyed(self._close)
 
     def template(self, scope: str) -> pn.Template:
         """Return the HTML template that all pages share. `scope` is a caption that states which jobs are listed."""
@@ -90,6 +92,7 @@ class App:
         for name, value in {
             "app_favicon": "",
             "scope": scope,
+            "opens_overview": self._opens_overview,
             "quoted_job": shlex.quote(self._job),
             "job_digest": name_digest(self._job),
             "titles": titles,
@@ -104,6 +107,13 @@ class App:
         else:
             logger.error("event=page-failed page=%s", self._name, exc_info=error)
             self._tab.notify(f"{type(error).__name__}: {error}")
+
+    def _close(self, _context: object) -> None:
+        """Stop updating, and free the pages with their curves, because Panel keeps the newest session in memory."""
+        self._reader.listeners.difference_update({self._prepare, self._schedule})
+        self._pages.clear()
+        for slot in self._slots.values():
+            slot.clear()
 
     def _prepare(self) -> None:
         """Load the Overview's data and build its cards while the browser is still loading its scripts."""
@@ -206,6 +216,8 @@ class App:
             is_loaded = page.refresh(self._view(name), self._reader.tick, self._tab.colors)
         else:
             page.follow()
+        if name != "overview" and not self._tab.has_all_scripts:
+            return False
         if not len(slot) and (is_loaded or is_overdue):
             slot.param.update(objects=[page.__panel__()], css_classes=[])
             self._tab.is_ready = True

@@ -2,7 +2,7 @@
 const COLORS = ["dim", "card", "ok", "warn", "bad", "info", "leader"]
 const FONTS = ["400 13px Inter", "700 10px Inter"]
 const REST = 2 // times the duration of painting, before the next update is accepted
-const SILENT_MS = 15000, RETRY_MS = 2000, NOTICE_MS = 6000
+const SILENT_MS = 15000, RETRY_MS = 2000, NOTICE_MS = 6000, LATEST_SCRIPTS_MS = 5000
 const root = document.documentElement, byId = id => document.getElementById(id)
 
 export function render({ model }) {
@@ -14,6 +14,7 @@ export function render({ model }) {
   followRoute(model)
   acknowledgeUpdates(model)
   watchConnection(model)
+  setTimeout(loadLaterScripts, LATEST_SCRIPTS_MS, model) // a hidden tab paints nothing
   model.on("title", () => { document.title = model.title })
   model.on("msg:custom", ({ route, sentence }) => route ? location.assign(`#${route}`) : notify(sentence))
   addEventListener("orch-action", ({ detail: { action, value, questions } }) => {
@@ -46,6 +47,7 @@ function followRoute(model) {
     for (const page of document.querySelectorAll(".page")) page.hidden = page.id !== `page-${name}`
     for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#${name}` ? "page" : null
     model.route = route()
+    if (name !== "overview") loadLaterScripts(model)
   }
   history.pushState = history.replaceState // Panel would add an entry for every click on the Runs page
   addEventListener("hashchange", show)
@@ -57,11 +59,24 @@ function acknowledgeUpdates(model) {
   model.on("sent", () => {
     const began = performance.now(), { sent, is_ready } = model
     requestAnimationFrame(() => setTimeout(() => {
-      if (is_ready) root.dataset.ready = "yes"
+      if (is_ready) {
+        root.dataset.ready = "yes"
+        loadLaterScripts(model)
+      }
       const acknowledge = () => { model.painted = Math.max(sent, model.painted) }
       setTimeout(acknowledge, Math.min(1000, REST * (performance.now() - began)))
     }))
   })
+}
+
+// Loads the scripts that template.html has postponed, once.
+let loading
+function loadLaterScripts(model) {
+  const load = ({ src }) => new Promise(done => {
+    document.head.append(Object.assign(document.createElement("script"), { src, async: false, onload: done, onerror: done }))
+  })
+  loading ??= Promise.all([...document.querySelectorAll("script[type=later]")].map(load))
+    .then(() => { model.has_all_scripts = true })
 }
 
 function watchConnection(model) {

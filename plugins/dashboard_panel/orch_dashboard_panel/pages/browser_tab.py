@@ -23,6 +23,7 @@ class BrowserTab(JSComponent):
     title = param.String("orch")
     is_over = param.Boolean(False, doc="Whether the job has ended, so that the page stays true without a connection.")
     is_ready = param.Boolean(False, doc="Whether a page has been sent.")
+    has_all_scripts = param.Boolean(False, doc="Whether the tab can show more than the top of the Overview.")
     sent = param.Integer(0, doc="The number of the newest update.")
     painted = param.Integer(0, doc="The newest update that the tab has painted. A hidden tab paints none.")
 
