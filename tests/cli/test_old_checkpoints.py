@@ -82,20 +82,12 @@ def test_a_run_that_has_finished_is_no_news(store: LocalStore) -> None:
     assert startup_messages("--job", "mine") == []
 
 
-def test_only_finished_runs_are_deleted_and_the_newest_of_these_stays(store: LocalStore) -> None:
-    path = Path(".orch/mine")
-    cut_off = [write_empty(store, run, 50) for run in (1000, 3000)]
-    continued = write_empty(store, 4000, 60, FINISHED)
-    finished = [write_empty(store, run, 60, FINISHED) for run in (2000, 5000, 6000)]
-    goes_on = write_empty(store, 7000, 70, {"origins": [continued]})
-    old_checkpoints.tidy(path, None)
-    assert manifests.found(store) == [*cut_off[:1], *cut_off[1:], continued, finished[-1], goes_on]
-    write_empty(store, 8000, 60, FINISHED)
-    resumed = parse_run(["--resume-from", finished[-1], "--job", "mine", "train.py"]).resumed
-    old_checkpoints.tidy(path, resumed)
-    assert finished[-1] in manifests.found(store), "it is to go on"
-    old_checkpoints.tidy(path, None)
-    assert finished[-1] not in manifests.found(store)
+def test_a_new_experiment_deletes_no_result_and_says_how_much_is_kept(store: LocalStore) -> None:
+    finished = [write_empty(store, run, 60, FINISHED) for run in (1000, 2000, 3000)]
+    old_checkpoints.tidy(Path(".orch/mine"), None)
+    assert manifests.found(store) == finished
+    [note] = startup_messages("--job", "mine")
+    assert note.startswith("3 finished runs of this job keep")
 
 
 def test_the_subcommands_take_the_best_one_and_list_it_last(store: LocalStore, orch: Orch) -> None:

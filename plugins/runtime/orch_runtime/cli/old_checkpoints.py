@@ -1,12 +1,10 @@
 """Reporting and cleanup of the checkpoints that earlier runs have left, when ``orch run`` starts a job.
 
-The checkpoints of an unfinished run are kept until the user resumes or deletes them. Among finished runs, only the
-newest keeps its checkpoints. This applies inside the job folder. Nothing is deleted elsewhere, because other hosts may
-use the same location.
+A new run never deletes another one's checkpoints: they are kept until the user resumes or deletes them.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
@@ -37,13 +35,28 @@ def startup_messages(options: RunOptions) -> list[str]:
         found = [*_stored_runs(options)]
     except (OrchError, OSError):
         return []  # a store may be slow or broken; the job reports that itself
+    return [*_about_unfinished(found, is_named=options.job is not None), *_about_finished(found)]
+
+
+def _about_finished(found: Sequence[StoredRuns]) -> list[str]:
+    """Return a note about the space that results take, once a job's name has been used for several experiments."""
+    finished = [run for stored in found for run in stored.runs.all if run.own and run.has_finished]
+    if len(finished) < 2:
+        return []
+    return [
+        f"{len(finished)} finished runs of this job keep {sized(sum(map(_size, finished)))} of checkpoints: orch "
+        "checkpoint ls lists them, and orch checkpoint rm RUN deletes those of one run"
+    ]
+
+
+def _about_unfinished(found: Sequence[StoredRuns], *, is_named: bool) -> list[str]:
     waiting = {run.id: (run, stored.job) for stored in found for run in stored.runs.unfinished}
     if not waiting:
         return []
     best, job = max(waiting.values(), key=lambda row: row[0].step)
     words = [f"an earlier run of job {job} {_came(best)}, not to its end: --resume-from {best.id} continues it"]
     waiting |= {run.id: (run, stored.job) for stored in found for run in stored.runs.discarded}
-    if options.job is not None and len(waiting) > 1:
+    if is_named and len(waiting) > 1:
         size = sized(sum(_size(run) for run, _ in waiting.values()))
         words.append(
             f"{len(waiting)} such runs keep {size}: orch checkpoint ls lists what is there, and orch checkpoint rm RUN"
@@ -53,18 +66,17 @@ def startup_messages(options: RunOptions) -> list[str]:
 
 
 def tidy(path: Path, resumed: Resumed | None) -> None:
-    """Delete the checkpoints of replaced runs from a job folder, unless the user has named one to resume from.
+    """Delete the incomplete checkpoints in a job folder, unless the user has named a checkpoint to resume from.
 
-    The caller has locked the folder, so no run is writing there, and incomplete checkpoints are deleted, too.
+    The caller has locked the folder, so no run is writing there.
     """
     if (path / folder.CHECKPOINTS).exists() and not (resumed and resumed.is_named):
         with suppress(OrchError, OSError):  # cleanup is best effort
             store = plugins.installed().make_checkpoint_store(str(path / folder.CHECKPOINTS))
-            found = runs.read(store)
-            recorded = {start.run for start in found.starts}
-            incomplete = [name for name in manifests.halves(store.list("")) if manifests.run_of(name) in recorded]
-            for name in (*found.of_replaced_runs(starts.place_of(path.name, folder.CHECKPOINTS)), *incomplete):
-                manifests.delete(store, name)
+            recorded = {start.run for start in runs.read(store).starts}
+            for name in manifests.halves(store.list("")):
+                if manifests.run_of(name) in recorded:
+                    manifests.delete(store, name)
             tensor_pool.Sweeper(store).sweep()
 
 

@@ -345,21 +345,6 @@ class Runs:
         is_waiting = any(run.id == start.run for run in self.unfinished)
         return is_waiting or any(entry.run in runs for entry in self.entries.values())
 
-    def of_replaced_runs(self, place: str) -> list[str]:
-        """Return the checkpoints that only finished runs need, apart from the newest and those with a branch."""
-        finished = [run for run in self._runs if run.own and run.has_finished]
-        branched = {*map(run_of, self._named)}
-        replaced = {run.id: run for run in finished[:-1] if branched.isdisjoint({run.id, *run.ancestors})}
-        kept = [run for run in self._runs if run.id not in replaced and (run.own or not run.has_finished)]
-        return [
-            name
-            for name, entry in self.entries.items()
-            if any(run.contains(name) for run in replaced.values())
-            and not any(run.contains(name) for run in (*kept, *self._heads[-1:]))
-            and entry.start is not None
-            and not _is_copy(entry, place)
-        ]
-
 
 def after_failure(
     run: str, listed: Sequence[str], present: Collection[str], in_doubt: Collection[str], rollbacks: Sequence[Rollback]
