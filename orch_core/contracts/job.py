@@ -83,6 +83,7 @@ class ClusterSpec:
     endpoint: str = ""  # without a backend: the address at which the commands meet
     scheduler_job: str = ""  # without a backend: the first host's scheduler job, such as "SLURM_JOB_ID=7"
     keeps_hosts: bool = False  # see `Launcher.keeps_hosts`
+    lasting_folders: tuple[str, ...] | None = None  # see `Launcher.lasting_folders`
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend

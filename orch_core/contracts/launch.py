@@ -2,8 +2,10 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 
 from orch_core.contracts.device_messages import too_few_devices
@@ -57,6 +59,16 @@ class AgentCommand:
         if 0 < gpus < self.procs_per_worker:
             raise ConfigurationError(too_few_devices(self.procs_per_worker, gpus))
         return max(1, gpus // self.procs_per_worker)
+
+    def with_variables(self, names: str, source: Mapping[str, str]) -> "AgentCommand":
+        """Return this command with more environment variables, for ``--on-opt env=NAMES``.
+
+        Args:
+            names: A comma-separated list of names, or of patterns such as ``AWS_*``.
+            source: The variables to choose from.
+        """
+        chosen = {name: value for name, value in source.items() if any(map(partial(fnmatch, name), names.split(",")))}
+        return replace(self, environment={**chosen, **self.environment})
 
     def argv(self, name: str, workers: int) -> Sequence[str]:
         """Return the command line of one agent.
@@ -177,6 +189,13 @@ class Launcher(ABC):
     def keeps_hosts(self) -> bool:
         """Return whether an agent's name always refers to the same host and disk, which :meth:`restart` requires."""
         return False
+
+    def lasting_folders(self) -> Sequence[str] | None:
+        """Return the folders that outlive an agent's host, such as mounted volumes, or None if all of its files stay.
+
+        orch copies a job's results from all other folders to the submitting host before it calls :meth:`close`.
+        """
+        return None
 
     def restart(self, names: Sequence[str], workers: int) -> Collection[str]:
         """Restart the agents `names` on their previous hosts, each with room for `workers` workers.

@@ -76,6 +76,7 @@ class Summary:
         update: The report of the last `orch update` in this run, or None.
         skipped_steps: The skipped steps, such as "7,248-300". None if training did not reach an orderly end.
         repeat_with: The options of `orch run` that reproduce the weights, or "" if they are not known.
+        final_checkpoint: The path or URL of this run's checkpoint of its last step, or "" if none is known.
     """
 
     job: JobName
@@ -115,3 +116,4 @@ class Summary:
     history: HistoryCounts | None = None
     repeat_with: str = ""
     warnings: tuple[str, ...] = ()
+    final_checkpoint: str = ""

@@ -38,7 +38,7 @@ def test_a_job_without_a_store_warns_unless_checkpoints_are_turned_off(install_o
     Path("orch.toml").write_text(config)
     with running(options := parse_run(words.split())) as job:
         summary = summarize(job.spec, ClusterState(job.spec, 1.0), Progress(), JobStatus.STOPPED, 1.0, 2.0)
-    for texts in (start_warnings.missing_store(options), start_warnings.with_missing_store(summary, job).warnings):
+    for texts in (start_warnings.result_warnings(options), start_warnings.with_result_warnings(summary, job).warnings):
         assert ["no checkpoints" in text and "[checkpoint-local]" in text for text in texts] == [True] * warns
 
 

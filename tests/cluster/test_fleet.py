@@ -21,11 +21,12 @@ from orch_core.contracts.cluster_state import (
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
-from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
 from orch_runtime.cluster import fleet as module
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.messages.status import AgentProgress, Progress
 from orch_testing.polling import wait_until
 
@@ -96,6 +97,9 @@ class Job:
             (lambda: None) if submits else None,
         )
         self.cluster_state = ClusterState(JobSpec(JobName("job"), workers=2), 0.0, wanted=2)
+        if submits:
+            job = JobFile(JobName("job"), 0, (), "token", self.cluster_state.job, 0.0)
+            self.fleet.receiver = ResultReceiver(job, folder, self.said.append)
 
     def on_update(self, *agents: str, idle: tuple[str, ...] = ()) -> None:
         """Report to the fleet that `agents` run workers, and that the `idle` agents run none."""
@@ -108,8 +112,10 @@ class Job:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01), ("EXIT_WAIT_S", 0.05)):
+    for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01)):
         monkeypatch.setattr(module, name, value)
+    monkeypatch.setattr("orch_runtime.cluster.results.host_release.EXIT_WAIT_S", 0.05)
+    monkeypatch.setattr("orch_runtime.cluster.results.host_release.POLL_S", 0.005)
     monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.FIRST_PAUSE_S", 0.01)
     monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.IDLE_S", 0.05)
     monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.SILENT_S", 0.05)

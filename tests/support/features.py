@@ -36,6 +36,8 @@ PROMISES = (
     "recutting",
     "sharded workers",
     "sent folder",
+    "final state",
+    "results of vanishing hosts",
     "a secret token",
     "the main worker's saves",
     "continued loggers",

@@ -101,6 +101,10 @@ class Launched:
         """Start `orch attach` in place of `orch run`."""
         self._launch("attach", "--job", JOB)
 
+    def start_command(self, *words: str) -> None:
+        """Start another subcommand of orch that runs the job, such as `resume`."""
+        self._launch(*words)
+
     def _launch(self, *words: str, python: str = sys.executable) -> None:
         self._launched_at = time.time()
         with (self.folder / "out").open("ab") as out:

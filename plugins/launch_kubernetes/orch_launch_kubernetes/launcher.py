@@ -43,6 +43,7 @@ class Kubernetes(GroupLauncher):
         manifests.check(options)
         self._kubectl = _kubectl(options, "context", "namespace")
         self._options = options
+        agent = agent.with_variables(options.get("env", ""), os.environ)
         environment = {name: value for name, value in agent.environment.items() if name != HOME}
         self._agent = replace(agent, environment=environment)
         self._prefix = re.sub(r"[^a-z0-9]+", "-", agent.job.lower())[:PREFIX_SIZE].strip("-")
@@ -75,6 +76,9 @@ class Kubernetes(GroupLauncher):
 
     def default_grace_s(self) -> float:
         return float(self._pod["spec"][GRACE])
+
+    def lasting_folders(self) -> Sequence[str]:
+        return manifests.lasting_folders(self._pod)
 
     def take_over(self) -> None:
         """Use this pod's service account, and the pod manifest and variables in the job's Secret."""

@@ -40,11 +40,13 @@ OPTIONS = {  # all options except resources, which use their Kubernetes names
     "service-account": "NAME",
     "pull-secret": "NAME",
     "entrypoint": "keep",
+    "env": "NAME,PATTERN*",
     "template": "FILE",
 }
 RESOURCES = ("cpu", "memory", "ephemeral-storage")  # and huge pages, and those with a slash: nvidia.com/gpu
 GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"  # an annotation that ends with a container's name
+TEMPORARY = {"emptyDir", "ephemeral", "secret", "configMap", "projected", "downwardAPI", "image"}  # kinds of volumes
 
 Manifest = dict[str, Any]
 
@@ -94,6 +96,15 @@ def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Ma
 def gpus(pod: Manifest) -> int:
     """Return the number of GPUs that the agent's container has in the manifest `pod`."""
     return _gpus(_container(pod))
+
+
+def lasting_folders(pod: Manifest) -> list[str]:
+    """Return the folders of the agent's container that are on volumes which outlive the pod."""
+    lasting = {
+        volume["name"] for volume in pod["spec"].get("volumes", []) if TEMPORARY.isdisjoint(volume) and len(volume) > 1
+    }
+    mounts = _container(pod).get("volumeMounts", [])
+    return [mount["mountPath"] for mount in mounts if mount["name"] in lasting and not mount.get("readOnly")]
 
 
 def job(

@@ -5,6 +5,7 @@ more actor, :mod:`orch_launch_ray.store_actor`, keeps their output.
 """
 
 import hashlib
+import os
 import secrets
 import shlex
 import time
@@ -28,7 +29,7 @@ class Ray(GroupLauncher):
     """A launcher that runs each agent in its own Ray actor."""
 
     def __init__(self, driver: Driver, request: Request, agent: AgentCommand) -> None:
-        self._driver, self._request, self._agent = driver, request, agent
+        self._driver, self._request, self._agent = driver, request, agent.with_variables(request.variables, os.environ)
         self._is_taken_up = False
         self._answered_at = time.monotonic()
         self._excluded: Sequence[str] = ()
@@ -43,6 +44,10 @@ class Ray(GroupLauncher):
 
     def default_grace_s(self) -> float:
         return GRACE_S
+
+    def lasting_folders(self) -> Sequence[str]:
+        """Return no folder, because an autoscaler removes idle nodes, and Ray knows nothing of their volumes."""
+        return ()
 
     def take_over(self) -> None:
         if not self._take_up(copies_all=False):

@@ -14,6 +14,7 @@ OPTIONS: Sequence[Option] = (
     Option("num_gpus", float, 0.0, "GPUs for each agent, with a worker's process on each"),
     Option("resources", str, "{}", "other resources for each agent, as for `ray start`: '{\"fast_disk\": 1}'"),
     Option("wait", bool, False, "wait for nodes that the cluster does not have yet, because it grows by itself"),
+    Option("env", str, "", "variables to send to the agents: NAME,PATTERN*"),
 )
 
 
@@ -26,6 +27,7 @@ class Request:
     num_gpus: float
     resources: Mapping[str, float]
     waits: bool
+    variables: str = ""  # names and patterns
 
     def reserved(self, processes: int) -> Mapping[str, float]:
         """Return the resources to reserve for an agent with this many worker processes, under Ray's resource names."""
@@ -45,7 +47,9 @@ def read(given: Mapping[str, str]) -> Request:
             "--on-opt address"
         )
     resources = _resources(str(values["resources"]))
-    return Request(str(values["address"]), **numbers, resources=resources, waits=bool(values["wait"]))
+    return Request(
+        str(values["address"]), **numbers, resources=resources, waits=bool(values["wait"]), variables=str(values["env"])
+    )
 
 
 def _resources(text: str) -> Mapping[str, float]:

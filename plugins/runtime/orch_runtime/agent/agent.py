@@ -58,7 +58,8 @@ from orch_runtime.messages.status import Offer, Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
-from orch_runtime.protocol.job_summary import exit_code, summarize
+from orch_runtime.protocol.job_summary import exit_code, reported_checkpoint, summarize
+from orch_runtime.protocol.leader.checkpoint_schedule import has_failed_last
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.full_disks import disk_event
 from orch_runtime.protocol.leader.worker_lifecycle import exit_event
@@ -94,6 +95,7 @@ class Outcome:
     failure: Failure | None
     exit_code: int
     is_own: bool = True  # false if it was read from another agent's output
+    has_failed_to_save: bool = False  # a worker has reported that the newest checkpoint could not be written
 
 
 class Agent:
@@ -475,4 +477,10 @@ class Agent:
             failure=failure if status is JobStatus.FAILED else None,
             left=closing.leaves and closing.is_asked and job_continues,
         )
-        return Outcome(summary, failure if status is JobStatus.FAILED else None, exit_code(status, failure))
+        reported = reported_checkpoint(cluster_state, summary.steps, str(self._folder.path.parent))
+        return Outcome(
+            replace(summary, final_checkpoint=reported),
+            summary.failure,
+            exit_code(status, failure),
+            has_failed_to_save=cluster_state is not None and has_failed_last(cluster_state),
+        )

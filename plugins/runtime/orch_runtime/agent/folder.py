@@ -25,9 +25,11 @@ from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.filesystem import write_atomically
 from orch_core.network.certificate_authority import adopt, identity
-from orch_runtime.agent import previous_runs, saved_states
+from orch_runtime.agent import moved_project, previous_runs, saved_states
+from orch_runtime.agent.moved_project import DEFAULT_HOME as DEFAULT_HOME
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.local import own_files, proc
+from orch_runtime.local.temporary_places import is_package_cache
 
 LOCK, COLLECTING = "lock", "collecting.lock"
 STOP_REQUEST = "stop-request"  # a file that marks the next SIGINT as coming from `orch stop`
@@ -36,7 +38,6 @@ IDENTITY_BYTES = 8  # of the first field in the lock file; the PID namespace fol
 LOGS = "logs"
 SUBFOLDERS = (LOGS, "failures", "notes")
 OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
-DEFAULT_HOME = ".orch"
 LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # `is_living` holds the lock too, but only for microseconds
 HOST = "127.0.0.1"
 NAMES_SHOWN = 5
@@ -170,7 +171,7 @@ def home() -> Path:
     """Return the absolute path of the directory that contains the job folders. Raises ConfigurationError."""
     path = Path(os.environ.get("ORCH_HOME") or DEFAULT_HOME)
     try:
-        return path.absolute()
+        return Path.home() / DEFAULT_HOME if is_package_cache(path.absolute()) else path.absolute()
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be found: the current directory is gone; change to another") from error
 
@@ -323,7 +324,7 @@ def read_description(path: Path) -> JobFile:
     try:
         described = codec.decode(JobFile, (path / DESCRIPTION).read_bytes())
         adopt(described.token, described.credentials)
-        return _found_again(path, described)
+        return _found_again(path, moved_project.relocated(path, described))
     except FileNotFoundError as error:
         raise ConfigurationError(f"there is no job in {path}") from error
     except OSError as error:

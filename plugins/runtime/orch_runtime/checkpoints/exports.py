@@ -17,7 +17,7 @@ from typing import IO, Any, Final
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
-from orch_runtime.checkpoints import doubts, manifests, runs, tensors
+from orch_runtime.checkpoints import doubts, manifests, runs, starts, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Layout, Stored
 from orch_runtime.checkpoints.verified_reads import OnProgress
 
@@ -109,9 +109,9 @@ def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progres
     The pooled tensors of each part become one more part, so the copy has a format that earlier releases read, too.
     Raises MalformedMessage if the checkpoint is damaged, and ConfigurationError if `target` has it already.
     """
-    if manifests.exists(target, name):
-        raise ConfigurationError(f"checkpoint {name} is there already: name another place")
     manifest, rows = manifests.read(source, name), []
+    if manifests.exists(target, name, last=bool(manifest.get(manifests.LAST))):
+        raise ConfigurationError(f"checkpoint {name} is there already: name another place")
     trust = runs.read(source).entries[name].trust
     for mark in [key for key in source.list(manifests.run_of(name)) if doubts.among([name], [key])]:
         target.put(mark, b"")  # earlier releases know only these
@@ -125,6 +125,24 @@ def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progres
     plain = manifests.SHARDED_FORMAT if manifests.is_sharded(manifest) else manifests.FORMAT
     copied = {**manifest, "format": plain, "parts": rows, "copy": True, "trust": trust}
     target.put(f"{name}/{manifests.MANIFEST}", json.dumps(copied).encode())
+
+
+def mirror(source: CheckpointStore, name: str, target: CheckpointStore, on_progress: OnProgress) -> None:
+    """Copy the checkpoint `name` as it is, with the records of its run and the pooled tensors that `target` lacks.
+
+    Unlike the result of :func:`copy`, it counts as one of the job's own checkpoints. Raises MalformedMessage if the
+    checkpoint is damaged. Nobody else may write to `target` meanwhile.
+    """
+    manifest, present = manifests.read(source, name), {*target.list(tensor_pool.POOL)}
+    for key in source.list(manifests.run_of(name)):
+        if starts.is_record(key) or doubts.is_mark(key) or key == f"{name}/{manifests.COMPARED}":
+            target.put(key, source.get(key))
+    for row in manifest["parts"]:
+        pooled = {file["key"]: file for file, _ in tensors.pooled(source, row) if file["key"] not in present}
+        for file in (*([row["references"]] if "references" in row else []), *pooled.values(), row):
+            target.put(file["key"], tensors.pieces(source, file, on_progress))
+        present.update(pooled)
+    target.put(f"{name}/{manifests.MANIFEST}", source.get(f"{name}/{manifests.MANIFEST}"))
 
 
 def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:

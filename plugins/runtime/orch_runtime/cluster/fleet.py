@@ -22,6 +22,8 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.results import host_release
+from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.local.priority import carry_data
 from orch_runtime.messages.status import AgentProgress, Progress
 from orch_runtime.protocol.agent.fleet_size import (
@@ -44,7 +46,6 @@ LOOK_S = 1.0
 QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
 TROUBLE_S, TROUBLE_STARTS = 30.0, 4  # after so long without an answer, or so many failed starts, another host may try
 HOLDER_RESTARTS = 3  # attempts, before the job does without the host of its last members
-EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +103,8 @@ class Fleet:
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
         self.dead: Sequence[Process] = ()  # workers that died with their agents, which cannot report them
         self.coming = 0  # number of agents that are starting
+        self.receiver: ResultReceiver | None = None  # set on the submitting host, which ends the agents
+        self.undelivered = host_release.Undelivered()  # known after `close`
 
     @property
     def busy(self) -> bool:
@@ -153,21 +156,25 @@ class Fleet:
                 look_at = time.monotonic() + LOOK_S
             self._closing.wait(READ_S)
         may_end = self._safely(partial(self._may_end, self._launcher))
-        if may_end and self._search is not None:
-            self._end_agents()
+        if may_end and self.receiver is not None:
+            self._end_agents(self.receiver)
             return
         if may_end:
-            self._safely(self._is_awaited)
+            self._safely(self._cancel_pending)
         self._safely(self._launcher.detach)
 
-    def _end_agents(self) -> None:
+    def _end_agents(self, receiver: ResultReceiver) -> None:
         has_leader = self._cluster_state is not None or not self._backend.begins_with  # who tells them of the end
-        until = time.monotonic() + (EXIT_WAIT_S if has_leader else 0.0)
-        while self._safely(self._is_awaited) and time.monotonic() < until:
-            self._read()
-            time.sleep(READ_S)
+
+        def wait() -> None:
+            wait_s = host_release.EXIT_WAIT_S if has_leader else 0.0
+            self.undelivered = host_release.await_hosts(
+                self._launcher, self._outputs, receiver, self._cluster_state, wait_s
+            )
+
+        self._safely(wait)
         self._safely(self._launcher.collect)
-        self._safely(self._launcher.close)
+        self._safely(self._launcher.detach if self.undelivered.holders else self._launcher.close)
         self._read()
         self._warn_about_unreachable()
 
@@ -284,11 +291,8 @@ class Fleet:
         for name in names:
             self._launcher.stop(name)
 
-    def _is_awaited(self) -> bool:
-        """Cancel the agents that are still waiting for a host, and return whether any agent is still running."""
-        left = self._launcher.agents()
-        self._dismiss([name for name, state in left.items() if state is AgentState.PENDING])
-        return AgentState.RUNNING in left.values()
+    def _cancel_pending(self) -> None:
+        self._dismiss([name for name, state in self._launcher.agents().items() if state is AgentState.PENDING])
 
     # ---------------------------------------------------------------- tracking the agents
 

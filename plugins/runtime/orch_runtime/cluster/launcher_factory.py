@@ -13,7 +13,8 @@ from orch_runtime.agent.folder import OUTPUTS, TOKEN, read_description
 
 SUBMITTED_FROM = "ORCH_SUBMITTED_FROM"  # set for launched agents: the job's folder on the submitting host
 RECEIVER = "ORCH_DASHBOARD"  # set for launched agents: `Dashboard.receiver_for_hosts()`
-PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_", RECEIVER)  # prefixes of the variables that agents inherit
+# The prefixes of the variables that agents inherit.
+PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_", RECEIVER, "ORCH_RESULTS")
 
 
 def inherited_variables() -> dict[str, str]:

@@ -6,11 +6,14 @@ yields the workers' logs and curves, the coordinators' addresses and, in the end
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+import click
+
 from orch_core.contracts import codec
+from orch_core.contracts.address import host_of, joined
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError, Unreachable
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
@@ -22,11 +25,16 @@ from orch_runtime.agent.report import curve_keeper, leaderless_report
 from orch_runtime.agent.report.reporter import write_summary
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.results import host_release
+from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.curves import file_format
 from orch_runtime.frontend.options.shared import DashboardOptions
+from orch_runtime.frontend.output import final_state
+from orch_runtime.frontend.output.final_state import Role
 from orch_runtime.frontend.output.job_history import with_counts
-from orch_runtime.frontend.output.start_warnings import with_missing_store
+from orch_runtime.frontend.output.start_warnings import with_result_warnings
+from orch_runtime.local.temporary_places import hosts_vanish
 from orch_runtime.protocol.job_summary import summarize
 
 FILE = "submission.json"
@@ -40,6 +48,7 @@ class Submission(DashboardOptions):
 
     ports: tuple[str, str] | None = None  # for its coordinator, if the coordinators move
     summary: str = ""  # `--summary`
+    results: str = ""  # the address at which it has last waited for the results of the other hosts
 
 
 def read(path: Path) -> Submission:
@@ -52,6 +61,18 @@ def read(path: Path) -> Submission:
 
 def write(path: Path, submission: Submission) -> None:
     write_atomically(path / FILE, codec.encode(submission), mode=0o600)
+
+
+@contextlib.contextmanager
+def receiving(path: Path, job: JobFile, announce: Callable[[str], None]) -> Iterator[ResultReceiver]:
+    """Take the results of the job's hosts meanwhile, if possible at the address that those hosts know."""
+    own, peers = read(path), [one.address for one in job.coordinators]
+    with contextlib.closing(ResultReceiver(job, path, announce)) as receiver:
+        receiver.listen(own.results or joined(host_of(own.ports[0] if own.ports else peers[0]), 0), peers)
+        if receiver.address not in ("", own.results):
+            with contextlib.suppress(OSError):  # on a full disk, a later agent takes another port
+                write(path, replace(own, results=receiver.address))
+        yield receiver
 
 
 def collect(path: Path) -> Mapping[str, AgentState]:
@@ -92,9 +113,9 @@ def abandon(path: Path, *, answers: bool) -> None:
         hosts = set() if state is None else state.hosts_in_use
         if not answers and not launcher_factory.reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
-        launcher.close()
         progress = None if state is None else leaderless_report.completed(unheard(state), path, state)
-        _end(path, summarize(job.spec, state, progress, JobStatus.STOPPED, job.started_at, time.time()))
+        summary = summarize(job.spec, state, progress, JobStatus.STOPPED, job.started_at, time.time())
+        _end(path, job, launcher, summary, must_stop=True)
 
 
 @contextlib.contextmanager
@@ -111,15 +132,14 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
         launcher = launcher_factory.of_job(path, job, launcher_factory.inherited_variables())
         try:
             launcher.collect()
-            outputs = RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
+            outputs = _outputs(path, job)
             while outputs.read():
                 pass
             if (record := outputs.record) is not None and record.revision > job.revision:
                 job = saved_states.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
             if record is not None and record.summary is not None:
-                _end(path, with_missing_store(record.summary, job))
-                launcher.close()
+                _end(path, job, launcher, with_result_warnings(record.summary, job), must_stop=False)
             yield (job, launcher) if folder.is_unfinished(path) else None
         except OSError as error:
             raise ConfigurationError(f"the output of job {job.job} cannot be fetched: {error}") from error
@@ -128,8 +148,31 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
         curve_keeper.compact_all(path / file_format.FOLDER, MERGED_FILES)
 
 
-def _end(path: Path, summary: Summary) -> None:
+def _outputs(path: Path, job: JobFile) -> RemoteLogs:
+    return RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
+
+
+def _end(path: Path, job: JobFile, launcher: Launcher, summary: Summary, *, must_stop: bool) -> None:
+    """Take the results of an unattended job's hosts, write its summary, and release the hosts.
+
+    With `must_stop`, the job has not ended by itself. Its workers then save a state that no agent reports.
+    """
+    undelivered, own = host_release.Undelivered(), read(path)
+    if hosts_vanish(job.spec):
+        with receiving(path, job, lambda text: click.echo(f"orch: {text}", err=True)) as receiver:
+            for name in launcher.agents() if must_stop else ():
+                launcher.stop(name)
+            wait_s = host_release.EXIT_WAIT_S + job.spec.grace_s * must_stop
+            undelivered = host_release.await_hosts(launcher, _outputs(path, job), receiver, None, wait_s)
+    elif must_stop:
+        launcher.close()
+    has_evidence = hosts_vanish(job.spec) or (own.results and not must_stop)  # agents of earlier releases print none
+    summary = final_state.judge(
+        undelivered.added_to(summary), job, path.parent, Role.OWNER if has_evidence else Role.PART
+    )
     summary = with_counts(summary, path)
     write_summary(summary, path / SUMMARY)
-    if copy := read(path).summary:
-        write_summary(summary, Path(copy))
+    if own.summary:
+        write_summary(summary, Path(own.summary))
+    if not undelivered.holders and (hosts_vanish(job.spec) or not must_stop):
+        launcher.close()

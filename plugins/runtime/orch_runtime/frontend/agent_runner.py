@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from orch_runtime.agent.agent import Agent, Outcome, Part
     from orch_runtime.agent.folder import JobFolder
     from orch_runtime.agent.report.display_interface import JobDisplay
+    from orch_runtime.frontend.output.final_state import Role
 
     Run = Callable[[Coroutine[Any, Any, Outcome | None]], Outcome | None]
 
@@ -67,7 +68,9 @@ def run_agent(
     """
     from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.frontend.output.display import Display
+    from orch_runtime.frontend.output.final_state import Role
 
+    role = Role.LAUNCHED if is_launched else Role.OWNER if part is None else Role.PART
     part = part or WHOLE_JOB
     known = () if part.cluster_state is None else part.cluster_state.events
     display = Display(folder.path, since=max((event.at for event in known), default=0.0), is_collected=is_launched)
@@ -82,7 +85,7 @@ def run_agent(
         for word in (*startup_notes(folder, job, here), *words):
             display.announce(word)
         agent = partial(make_agent or Agent, folder, job, display, part)
-        outcome = supervise(agent, part.agent or "agent", folder, job, summary_path, display, run)
+        outcome = supervise(agent, part.agent or "agent", folder, job, summary_path, display, run, role=role)
         assert outcome is not None, "only the submitting host leaves without one"
         final_text = closing_text(folder.path, outcome.summary, display.width, advice=hint(outcome.failure))
     finally:
@@ -108,14 +111,18 @@ def supervise(
     summary_path: Path | None,
     display: "JobDisplay",
     run: "Run" = asyncio.run,
+    *,
+    role: "Role",
 ) -> "Outcome | None":
     """Run an agent with telemetry under the name `name`, save the job's summary, and return the agent's outcome.
 
     Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
     """
     from orch_runtime.agent.report.reporter import write_summary
+    from orch_runtime.frontend.output.final_state import judge
     from orch_runtime.frontend.output.job_history import with_counts
-    from orch_runtime.frontend.output.start_warnings import with_missing_store
+    from orch_runtime.frontend.output.start_warnings import with_result_warnings
+    from orch_runtime.protocol.job_summary import exit_code
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
@@ -133,7 +140,10 @@ def supervise(
             stack.callback(lambda: observers.close(outcome, partial(describe_end, folder.path, job)))
         if (outcome := run(agent.run())) is None:
             return None
-        outcome = replace(outcome, summary=with_counts(with_missing_store(outcome.summary, job), folder.path))
+        summary = judge(outcome.summary, job, folder.path.parent, role, has_failed_to_save=outcome.has_failed_to_save)
+        summary = with_counts(with_result_warnings(summary, job), folder.path)
+        code = exit_code(summary.status, summary.failure)
+        outcome = replace(outcome, summary=summary, failure=summary.failure, exit_code=code)
         for path in filter(None, (folder.path / "summary.json", summary_path)):
             try:
                 write_summary(outcome.summary, path)

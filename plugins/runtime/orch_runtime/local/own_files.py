@@ -43,7 +43,7 @@ RUN: Names = {  # what belongs to one run, and is moved aside when the next one 
     "logs": _files(rf"{_PROCESS}\.out", r"(nursery|store)\.out(\.1)?"),
     "main-first": _files(r"[\d.]+-[0-9a-f-]+"),
     "notes": NOTES,
-    "saves": _files(r"[0-9a-f]{32}"),
+    "saves": _files(r"[0-9a-f]{32}(\.path)?"),
     "stacks": _files(_PROCESS),
     "torchrun": {r".*_\w{8}": {r"attempt_\d+": {r"\d+": _files(r"std(out|err)\.log", r"error\.json")}}},
 }

@@ -193,6 +193,7 @@ class AgentStatus:
     lost_room: int = 0  # by how many workers that has reduced its offer
     mode_report: str = ""  # the report of the plugin that `JobSpec.mode` names, as JSON
     machine: str = ""  # the launcher backend's name for its host; if empty, `host`
+    results: str = ""  # for the submitting host: the address at which it takes the results of the other hosts
     health: str | None = ""  # why the site's health check has failed; None until it has a result
     disk_is_full: bool = False  # the disk that holds the agent's job folder is full
     started_at: float = 0.0  # Unix time, seconds
@@ -257,3 +258,4 @@ class Progress:
     watched_since: float | None = None
     usual_step_s: float | None = None
     stack_requests: tuple[str, ...] = ()  # the ids of the open requests of `orch stacks`, which each agent answers
+    results: str = ""  # see `AgentStatus`

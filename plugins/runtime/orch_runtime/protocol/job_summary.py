@@ -11,6 +11,9 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary, ViewSummary
 from orch_runtime.messages.status import Progress
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.checkpoint.names import step_of
+from orch_runtime.protocol.keep_best import Metric
+from orch_runtime.protocol.leader.checkpoint_schedule import has_failed_last
 from orch_runtime.protocol.leader.decisions import warnings_in
 from orch_runtime.protocol.leader.differences import healed
 from orch_runtime.protocol.result_options import result_options
@@ -85,8 +88,29 @@ def summarize(
         else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
-        warnings=(*cluster_state.warnings, *warnings_in(cluster_state)),
+        warnings=(*cluster_state.warnings, *warnings_in(cluster_state), *_warning_events(cluster_state, progress)),
     )
+
+
+def reported_checkpoint(cluster_state: ClusterState | None, steps: int, home: str) -> str:
+    """Return the place of a checkpoint after `steps` global steps that a worker has reported, or "" if there is none.
+
+    `home` contains the folders of all jobs on this host. A host that vanishes may have another one.
+    """
+    if cluster_state is None or has_failed_last(cluster_state):
+        return ""
+    spec, name = cluster_state.job, ("", *cluster_state.named_checkpoints)[-1]
+    is_known = spec.shares_place or spec.cluster is None or spec.cluster.lasting_folders is None
+    return f"{spec.checkpoint_url(home)}/{name}" if is_known and step_of(name) == steps else ""
+
+
+def _warning_events(cluster_state: ClusterState, progress: Progress) -> list[str]:
+    """Return the warnings about checkpoints and about the script's end that still hold when the job ends."""
+    metric = Metric.of(cluster_state.job.keep_best).name if cluster_state.job.keep_best else ""
+    is_logged = metric in progress.means or metric in progress.evaluated
+    kinds = (EventKind.CHECKPOINT_WARNING, EventKind.INCOMPLETE)
+    texts = dict.fromkeys(event.text for event in cluster_state.events if event.kind in kinds)
+    return [text for text in texts if not (is_logged and text.startswith(f"--keep-best {metric} "))]
 
 
 def exit_code(status: JobStatus, failure: Failure | None) -> int:

@@ -70,9 +70,15 @@ class Reporter:
         device = self._device()
         parts, any_cpu = hardware.describe(device), hardware.takes_any_cpu(self._prepared, is_mean=self._is_mean())
         fingerprint = hardware.fingerprint(device, parts, any_cpu=any_cpu, any_hardware=self._any_hardware)
-        announcement = Announcement(fingerprint, model, training, self._checkpoints.open(), SEPARATOR.join(parts))
+        store_id = self._checkpoints.open(self._is_starting)
+        announcement = Announcement(fingerprint, model, training, store_id, SEPARATOR.join(parts))
         self._bridge.tell_now(announcement=announcement, training=training, doing="")
         failpoints.reach("before-first-view", 0)
+
+    def _is_starting(self) -> bool:
+        """Return whether no worker of the job trains yet."""
+        self._bridge.job_runs()  # waits for the first cluster state
+        return not self._bridge.news.living
 
     def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
         """Record the step, shard and samples being computed, for the agent to read if this process is killed."""

@@ -23,10 +23,12 @@ from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.local import local_ranks
+from orch_runtime.local.temporary_places import hosts_vanish
 from orch_runtime.patch_registry import Patch
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker import accelerator, script_errors
+from orch_runtime.worker.checkpoint.other_places import OtherPlaces
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_once import FileSaver
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
@@ -78,12 +80,14 @@ class Session:
                 every_steps=spec.checkpoint_every_steps,
                 every_s=spec.checkpoint_every_s if setting.alone else 0.0,
                 retry_s=RETRY_SHARE * spec.grace_s,
+                is_temporary=hosts_vanish(spec) and not spec.shares_place,
             ),
             bridge.tell_now,
             lambda: bridge.news,
             curves.flush,
             lambda: bridge.read().told.unwritten,
             setting.worker,
+            OtherPlaces.of(spec, setting.folder and setting.folder.parent, setting.results, setting.token),
         )
         self.decisions = Decisions(
             setting, bridge, self._facts, lambda: self._checkpoints.reader.origin(self._read_start()[0])

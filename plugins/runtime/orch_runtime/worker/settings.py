@@ -18,6 +18,7 @@ from orch_core.plugins import checkpoint_location
 from orch_runtime.curves import shared_buffer
 from orch_runtime.local import exit_report, local_ranks
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.rpc import submit_host_store
 
 SOLO_NAME = JobName("solo")
 SOLO_WORKER = worker_id(SlotId("w0"), 1)
@@ -44,6 +45,7 @@ class WorkerSettings:
     curves: str = ""  # the address of the buffer through which the agent receives logged values
     local_exits: str = ""  # the path of the file in which the agent names a local rank that has exited with code 0
     generation: int = 0  # see `WorkerStatus`
+    results: str = ""  # the address at which the submitting host serves checkpoints
 
     @property
     def alone(self) -> bool:
@@ -109,6 +111,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         local_address=environment.get(local_ranks.ADDRESS_VARIABLE, ""),
         local_exits=environment.get(local_ranks.EXITS_VARIABLE, ""),
         curves=environment.get(shared_buffer.VARIABLE, ""),
+        results=environment.get(submit_host_store.VARIABLE, ""),
     )
 
 

@@ -62,6 +62,7 @@ class Reporter:
         self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
         self.ports: tuple[str, str] | None = None
         self.dashboard: DashboardStatus | None = None
+        self.results = ""
         self.mode_report = ""
         self.disk_is_full = False
         self.read_steps: Callable[[], Mapping[str, int]] = dict  # returns the live workers' step counts; may block
@@ -108,6 +109,7 @@ class Reporter:
             leaving=self.leaving,
             cannot_launch=self.cannot_launch,
             dashboard=self.dashboard,
+            results=self.results,
             out_of_service=self.devices.out_of_service,
             room=room,
             lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from datetime import datetime
 from math import prod
 from pathlib import Path
@@ -9,15 +10,17 @@ from typing import Any, TypeVar
 
 import click
 
+from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cursor import Cursor, format_shards
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder
-from orch_runtime.checkpoints import doubts, exports, manifests, runs, starts, tensor_pool, tensors
+from orch_runtime.checkpoints import doubts, exports, local_copies, manifests, runs, starts, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Stored
 from orch_runtime.cli.job_client import running, send_command
 from orch_runtime.frontend.options.shared import job_option, json_option, location_of, location_option
+from orch_runtime.frontend.output import final_state
 from orch_runtime.frontend.output.read_progress import read_progress, sized
 from orch_runtime.frontend.resume import missing_marks
 from orch_runtime.frontend.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
@@ -63,7 +66,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
     store = _store(job, location)
-    rows = listed(store, lambda text: click.echo(f"orch: {text}", err=True))
+    rows = listed(store, _complain)
     if as_json:
         click.echo(json.dumps(rows, indent=2))
         return
@@ -184,14 +187,26 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
     store = _store(job, location)
     chosen, trust = _choose(store, name)
     manifest = manifests.read(store, chosen)
-    target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
+    spec = JobSpec(manifest["job"], checkpoint=location_of(destination))
+    target = plugins.installed().make_checkpoint_store(spec.checkpoint_url(""))
+    unsent = _unsent(spec)
     with read_progress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
         try:
             exports.copy(store, chosen, target, progress)
         except OSError as error:
             raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
+    if unsent is not None:
+        manifests.delete(unsent, chosen)  # it has arrived in the store that it was waiting for
     _report_trust(trust)
     click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
+
+
+def _unsent(spec: JobSpec) -> CheckpointStore | None:
+    """Return the job's local copies for the store that `spec` names, if the job's workers can read that store."""
+    if (copies := local_copies.existing(spec, folder.home())) is None:
+        return None
+    job = folder.read_description(folder.home() / spec.name)
+    return copies if final_state.has_store(replace(job, spec=spec)) else None
 
 
 @command.command("rm")
@@ -243,16 +258,20 @@ def _store(job: str | None, location: str | None) -> CheckpointStore:
     If a job has used several locations, prefer the first one that contains a checkpoint.
     """
     if location is not None:
-        return store_in(location_of(location), job)
+        return store_in(location_of(location), job, _complain)
     path = folder.find(folder.home(), job, living=False)
     try:
         missing_marks.write(path.parent, None, path.name, "")
     except ConfigurationError as error:
-        click.echo(f"orch: {error}", err=True)
-    stores = [store_of(path, spec) for spec in locations(path)]
+        _complain(str(error))
+    stores = [store_of(path, spec, _complain) for spec in locations(path)]
     if not stores:
         return store_of(path, folder.read_description(path).spec)
     return next((store for store in stores if manifests.found(store)), stores[0])
+
+
+def _complain(text: str) -> None:
+    click.echo(f"orch: {text}", err=True)
 
 
 def _size(own: int, parts: int, pooled: int) -> str:

@@ -107,7 +107,7 @@ class CoordinatorCommand(RunCommand):
             resume_command.resumed("coordinator", options, spec.name),
             os.getcwd(),
         )
-        for warning in start_warnings.missing_store(options):
+        for warning in start_warnings.result_warnings(options):
             click.echo(f"orch: {warning}", err=True)
         return _serve(job, CoordinatorId(given["id"]))
 
@@ -132,10 +132,12 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_runtime.coordinator.main import run_replica
     from orch_runtime.coordinator.status_document import unheard
     from orch_runtime.frontend import code_pinning
+    from orch_runtime.frontend.output.final_state import Role, judge
     from orch_runtime.local.bounded_log import BoundedLog
     from orch_runtime.local.priority import raise_priority
     from orch_runtime.local.resource_limits import prepare_host
-    from orch_runtime.protocol.job_summary import INTERRUPTED, exit_code, summarize
+    from orch_runtime.protocol.job_summary import INTERRUPTED, exit_code, reported_checkpoint, summarize
+    from orch_runtime.protocol.leader.checkpoint_schedule import has_failed_last
 
     prepare_host(0, job.spec.workers + job.spec.servers, coordinators=1)
     folder = home() / f"{job.job}@{me}"
@@ -169,8 +171,13 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             ended_at,
             failure=failure,
         )
+        reported = reported_checkpoint(cluster_state, summary.steps, str(folder.parent))
+        summary = replace(summary, final_checkpoint=reported)
+        summary = judge(summary, job, folder.parent, Role.PART, has_failed_to_save=has_failed_last(cluster_state))
+        if summary.failure is not None and failure is None:
+            click.echo(f"orch: {summary.failure.message}", err=True)
         write_summary(summary, folder / OUTCOME)
-    return exit_code(cluster_state.status, failure)
+    return exit_code(summary.status, summary.failure)
 
 
 def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:

@@ -45,15 +45,19 @@ def execute(options: RunOptions) -> int:
 
         if local_daemon.PIPE not in os.environ:
             return local_daemon.start()
+    from orch_runtime.agent.folder import home
     from orch_runtime.cli import old_checkpoints
     from orch_runtime.frontend import code_pinning
     from orch_runtime.frontend.options import flags_after_script
     from orch_runtime.frontend.output import resume_command
+    from orch_runtime.frontend.resume import copied_project
     from orch_runtime.frontend.resume.find_checkpoints import store_of
     from orch_runtime.local import resource_limits
     from orch_runtime.local.malloc_arenas import use_one_arena
 
     visible_processes()
+    if options.resumed is not None:
+        copied_project.refuse_shared_store(home() / options.resumed.job, options.asked)
     use_one_arena()
     workers = options.asked.workers + options.asked.servers
     enough_gpus(options.asked.procs_per_worker)
@@ -88,9 +92,9 @@ def execute(options: RunOptions) -> int:
 
 
 def _with_warnings(options: RunOptions) -> RunOptions:
-    from orch_runtime.frontend.output.start_warnings import missing_store, same_command
+    from orch_runtime.frontend.output.start_warnings import result_warnings, same_command
 
-    return replace(options, messages=(*options.messages, *missing_store(options), *same_command(options)))
+    return replace(options, messages=(*options.messages, *result_warnings(options), *same_command(options)))
 
 
 def _check_location(options: RunOptions) -> list[str]:

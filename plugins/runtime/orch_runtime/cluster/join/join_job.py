@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
+from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.options.network_options import check_addresses
 from orch_runtime.frontend.options.run_checks import default_workers, enough_gpus, visible_processes
@@ -131,10 +132,19 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
         exports = False if os.environ.get(launcher_factory.RECEIVER) else None  # the dashboard's host exports
         part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, exports=exports)
         duties = Duties(ports, partial(make_launcher, job), duty, None if earlier is None else earlier.coordinators)
-        make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched)
+        results = ResultSender(job, claimed.path, wanted.name, _print) if is_launched else None
+        if results is not None:
+            stack.callback(results.finish)
+        make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched, results=results)
         return run_agent(
             claimed, job, summary, part=part, make_agent=make_agent, run=runner.run, is_launched=is_launched
         )
+
+
+def _print(text: str) -> None:
+    """Print a message with one write, so that no line of another thread gets into it."""
+    with suppress(OSError):
+        os.write(2, f"orch: {' '.join(text.split())}\n".encode(errors="replace"))
 
 
 def _is_submitted_with(secret: str, job: JobFile) -> bool:

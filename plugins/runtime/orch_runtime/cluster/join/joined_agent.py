@@ -25,10 +25,12 @@ from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.output import report_lines, status_lines
 from orch_runtime.cluster.output.curve_sender import CurveSender
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local.priority import carry_data
 from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
+from orch_runtime.rpc import submit_host_store
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
@@ -42,16 +44,26 @@ class JoinedAgent(ClusterAgent):
     """An agent that has joined a job with a `Part` of its workers.
 
     `is_launched` is true if a launcher collects its output, in which it then prints curves and status lines.
+    `results` is started once no worker will run here any more.
     """
 
     def __init__(
-        self, folder: JobFolder, job: JobFile, display: JobDisplay, part: Part, duties: Duties, *, is_launched: bool
+        self,
+        folder: JobFolder,
+        job: JobFile,
+        display: JobDisplay,
+        part: Part,
+        duties: Duties,
+        *,
+        is_launched: bool,
+        results: ResultSender | None = None,
     ) -> None:
         super().__init__(folder, job, display, replace(part, coordinators=(), shows_all_ranks=is_launched), duties)
         self._caller, self._closing.leaves, self._is_launched = str(part.agent), True, is_launched
         if is_launched:
             self._curves.send = CurveSender(run_folder(folder.path, job.started_at), display.offer).send
             self._leaderless.send = self._print
+        self._results = results
         self._printed_events = 0
         self._met: set[str] = set()  # the agents that the leader has listed so far
         self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
@@ -62,13 +74,9 @@ class JoinedAgent(ClusterAgent):
         """Also print the job's summary for the submitting host, unless the job may continue on other hosts."""
         state = self._cluster_state
         if self._is_launched and state is not None and not summary.left:
-            processes = self._workers.processes
-            ran_main = any(slot_and_incarnation(p.worker)[0] == MAIN and p.exit_code == 0 for p in processes)
-            completed, _ = self._closing.completed(state, None)
-            has_finished = completed is not None and completed.finished is not None
             if state.status.final:
                 self.announce(status_lines.message(state, summary))
-            elif ran_main and not self._was_led and has_finished:  # no leader commits the end
+            elif self._ran_end and not self._was_led:  # no leader commits the end
                 self.announce(status_lines.message(state, summary))
                 ended = replace(state, status=summary.status, revision=state.revision + REVISIONS // 2)
                 with contextlib.suppress(OSError):  # a queued agent must not revive the job
@@ -77,6 +85,8 @@ class JoinedAgent(ClusterAgent):
 
     def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         self._met.update(agent.host for agent in (() if progress is None else progress.agents))
+        if self._results is not None and progress is not None and progress.results:
+            self._results.address = self._worker_variables[submit_host_store.VARIABLE] = progress.results
         super()._on_update(cluster_state, progress)
 
     def _follow(self, cluster_state: ClusterState) -> None:
@@ -140,7 +150,18 @@ class JoinedAgent(ClusterAgent):
         closing, state = self._closing, self._leader_connection.cluster_state
         is_stopped = state is not None and bool(state.stop)
         must_exit = closing.is_asked and (now >= closing.until or closing.is_killed or is_stopped)
-        return super()._is_over(now) and (must_exit or not self._is_needed(now))
+        is_over = super()._is_over(now) and (must_exit or not self._is_needed(now))
+        is_ending = is_over or closing.is_asked or (state is not None and state.status.final)
+        if self._results is not None and is_ending and not self._workers.busy:
+            self._results.start(ran_end=self._ran_end)  # at once, because a grace period may be running
+        return is_over
+
+    @property
+    def _ran_end(self) -> bool:
+        """Whether a main worker on this host has exited with code 0 after the end of training."""
+        completed, _ = self._closing.completed(self._cluster_state, None)
+        mains = (p for p in self._workers.processes if slot_and_incarnation(p.worker)[0] == MAIN)
+        return completed is not None and completed.finished is not None and any(p.exit_code == 0 for p in mains)
 
     async def _end_coordinators(self) -> None:
         """Release the fleet first, while other agents can still ask the coordinators."""

@@ -16,7 +16,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import SlotId, process_name, worker_id
 from orch_runtime.agent.spawn.log_pump import Lines, clean
 from orch_runtime.cluster.output import curve_sender, report_lines, status_lines
-from orch_runtime.cluster.output.status_lines import Record
+from orch_runtime.cluster.output.status_lines import Holding, Record
 from orch_runtime.curves.file_format import run_folder
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
@@ -30,6 +30,7 @@ OF_ORCH = "orch: "
 class _Positions:
     read: Mapping[str, int] = field(default_factory=dict)  # agent -> bytes
     record: Record | None = None
+    holdings: Mapping[str, Holding] = field(default_factory=dict)
 
 
 class RemoteLogs:
@@ -52,6 +53,7 @@ class RemoteLogs:
         pattern = None if saved.read or log_of is None else log_of("*")
         self._outdated = set() if pattern is None else {*pattern.parent.glob(pattern.name)}
         self.record = saved.record
+        self.holdings = dict(saved.holdings)  # by agent
         self.leaderless_at: dict[str, float] = {}  # the monotonic time at which each agent's last such report was read
 
     def read(self) -> bool:
@@ -68,6 +70,8 @@ class RemoteLogs:
             if whole := data[: data.rfind(b"\n") + 1] or (data if is_full else b""):
                 more |= is_full
                 self.record = status_lines.newest(self.record, whole, self._started_at)
+                if (holding := status_lines.holding(whole)) is not None:
+                    self.holdings[path.stem] = holding
                 if status_lines.reports_no_leader(whole):
                     self.leaderless_at[path.stem] = time.monotonic()
                 if self._log_of is not None:
@@ -77,7 +81,8 @@ class RemoteLogs:
                 self._take(path.stem, Lines().feed(text, 0.0))
                 self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
         if self._read != before:
-            (new := self._folder / f"{POSITIONS}.new").write_bytes(codec.encode(_Positions(self._read, self.record)))
+            positions = _Positions(self._read, self.record, self.holdings)
+            (new := self._folder / f"{POSITIONS}.new").write_bytes(codec.encode(positions))
             new.replace(self._folder / POSITIONS)
         return more
 

@@ -6,6 +6,7 @@ without a shared folder, and without any process of the job.
 
 import json
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 
 from orch_core.contracts import codec
@@ -29,11 +30,37 @@ class Record:
     summary: Summary | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Holding:
+    """An agent's report on the results that would vanish with its host, before and after it has delivered them."""
+
+    is_delivered: bool
+    places: tuple[str, ...] = ()  # some of their paths on that host
+    has_files: bool = False  # of ``run.save``
+    ran_end: bool = False  # its main worker has completed the script, so no other host need have the same files
+
+    def message(self) -> str:
+        """Return the message for the agent to print."""
+        return _line(self)
+
+
 def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
     """Return the message `record JSON` for an agent to print. The JSON is ASCII without spaces, for any display."""
     state, hosts = cluster_state, tuple(sorted(cluster_state.hosts_in_use))
     record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, hosts, summary)
-    return "record " + json.dumps(codec.to_json(record), separators=(",", ":")).replace(" ", "\\u0020")
+    return _line(record)
+
+
+def holding(output: bytes) -> Holding | None:
+    """Return the last `Holding` among whole lines of an agent's output, or None."""
+    found = [text for text in LINE.findall(output) if b'"is_delivered":' in text[:20]]
+    with suppress(MalformedMessage, IndexError):
+        return codec.decode(Holding, found[-1])
+    return None
+
+
+def _line(value: Record | Holding) -> str:
+    return "record " + json.dumps(codec.to_json(value), separators=(",", ":")).replace(" ", "\\u0020")
 
 
 def reports_no_leader(output: bytes) -> bool:
@@ -48,6 +75,11 @@ def newest(known: Record | None, output: bytes, started_at: float) -> Record | N
         try:
             found.append(codec.decode(Record, text))
         except MalformedMessage:
-            continue  # LEADERLESS, or cut off by the agent's death
+            continue  # another kind of line, or cut off by the agent's death
     ours = [record for record in found if record.started_at == started_at]
-    return max(ours, key=lambda record: (record.summary is not None, record.revision), default=None)
+    return max(ours, key=_rank, default=None)
+
+
+def _rank(record: Record) -> tuple[bool, bool, int]:
+    """Prefer a summary, and among summaries one whose agent has seen the final checkpoint."""
+    return record.summary is not None, bool(record.summary and record.summary.final_checkpoint), record.revision

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 from orch_core import plugins
+from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, JobName
@@ -21,7 +22,9 @@ from orch_core.contracts.launch import GroupLauncher, Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
 from orch_runtime.agent.folder import JobFolder
+from orch_runtime.checkpoints import local_copies
 from orch_runtime.cluster import launcher_factory, sent_folder
+from orch_runtime.cluster.results.intake import directory_for_files
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.frontend import code_pinning
 from orch_runtime.frontend.options.launcher_options import On
@@ -30,7 +33,9 @@ from orch_runtime.frontend.options.resumed_job import earlier_submission
 from orch_runtime.frontend.options.run_checks import visible_processes
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.resume import copied_project
 from orch_runtime.local.resource_limits import prepare_host
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.fleet_size import needed_agents
 
 ANY_PORT = 22  # any port will do for looking up the route to a host
@@ -47,6 +52,8 @@ def execute(options: RunOptions, on: On) -> int:
         click.echo(f"orch: {continues}", err=True)
         return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
     spec, host, warnings = _plan(options, on, root / name)
+    if spec.resume:
+        copied_project.refuse_shared_store(root / name, spec)
     prepare_host(0, spec.workers + spec.servers, coordinators=1)
     claimed = (
         folder.reclaim(root / name, signs=False) if folder.is_unfinished(root / name) else folder.claim(root, name)
@@ -61,7 +68,14 @@ def execute(options: RunOptions, on: On) -> int:
             spec, pinned = code_pinning.pin(spec, claimed.path) if options.pins_code else (spec, [])
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
-            words += [*options.messages, _survival(spec), *([sent] if sent else []), *pinned, *warnings]
+            words += [
+                *options.messages,
+                _survival(spec),
+                *([sent] if sent else []),
+                *_results(spec),
+                *pinned,
+                *warnings,
+            ]
         submit_host_daemon.remember(claimed, job, options)
         submit_host_daemon.start(claimed, job, words)
     finally:
@@ -101,6 +115,8 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequen
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
         cluster = replace(cluster, keeps_hosts=launcher.keeps_hosts(), target=launcher.resolved_target() or on.target)
+        lasting = launcher.lasting_folders()
+        cluster = replace(cluster, lasting_folders=None if lasting is None else tuple(lasting))
         grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
         return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher), launcher.warnings()
     finally:
@@ -146,6 +162,22 @@ def _survival(spec: JobSpec) -> str:
         return f"with one other host, the only coordinator runs on this one: {here}; --spare-hosts 1 avoids that"
     counted = "this host counts as the third: " if _agents(spec) == 2 else ""
     return f"{counted}once coordinators run on three hosts, the job survives the loss of any one of them"
+
+
+def _results(spec: JobSpec) -> list[str]:
+    """Return a message about where the results will be, if the disks of the job's hosts vanish with the job."""
+    if (cluster := spec.cluster) is None or cluster.lasting_folders is None:
+        return []
+    path, kept = Path(cluster.folder), []
+    if spec.checkpoint and not scheme_of(spec.checkpoint):
+        kept.append(f"the last and the best checkpoint to {local_copies.own_folder(spec, path.parent)}")
+    if not traits_of(spec.mode).script_saves:
+        kept.append(f"the files of run.save to {directory_for_files(path, cluster.directory)}")
+    shared = f"on a volume ({', '.join(cluster.lasting_folders)})" if cluster.lasting_folders else "on a shared volume"
+    return [
+        *([f"before the job's hosts are removed, orch copies {', and '.join(kept)}"] if kept else []),
+        f"{'other files' if kept else 'files'} that the script writes are not kept, unless they are {shared}",
+    ]
 
 
 def _describe_new_job(claimed: JobFolder, options: RunOptions, on: On, spec: JobSpec, host: str) -> JobFile:

@@ -72,10 +72,12 @@ def serve(
 ) -> int:
     """Run the job's agent as `run_agent` does, but without a terminal."""
     from orch_runtime.agent.agent import WHOLE_JOB, Agent
+    from orch_runtime.frontend.output.final_state import Role
 
     display = Messages()
     display.offer([*startup_notes(folder, job, job.spec.workers), *words])
-    outcome = supervise(partial(Agent, folder, job, display, WHOLE_JOB), "agent", folder, job, summary_path, display)
+    agent = partial(Agent, folder, job, display, WHOLE_JOB)
+    outcome = supervise(agent, "agent", folder, job, summary_path, display, role=Role.OWNER)
     assert outcome is not None, "only the submitting host leaves without one"
     display.offer(hint(outcome.failure))
     return outcome.exit_code

@@ -9,6 +9,7 @@ import asyncio
 import signal
 import socket
 import time
+from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import SUBMITTER
@@ -23,6 +24,8 @@ from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.results.host_release import with_final_checkpoint
+from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.cluster.submit.job_search import JobSearch
 from orch_runtime.messages.status import Offer
 from orch_runtime.protocol.agent.worker_restarts import Intent
@@ -37,9 +40,17 @@ class SubmitAgent(ClusterAgent):
 
     _fleet: Fleet
     _job_search: JobSearch
+    _outputs: RemoteLogs
 
     def __init__(
-        self, folder: JobFolder, job: JobFile, display: JobDisplay, duties: Duties, *, is_watched: bool
+        self,
+        folder: JobFolder,
+        job: JobFile,
+        display: JobDisplay,
+        duties: Duties,
+        receiver: ResultReceiver,
+        *,
+        is_watched: bool,
     ) -> None:
         own = [c.id for c in job.coordinators if duties.ports in (None, (c.address, c.peer_address))]
         host, exports = socket.gethostname(), True if is_watched else None
@@ -48,16 +59,17 @@ class SubmitAgent(ClusterAgent):
         self._retires_until: float | None = None  # it leaves the job, at the latest at this time
         self._found_end: Summary | None = None  # the job has ended while this agent had no leader
         self._has_ended = True
+        self._receiver, self._reporter.results = receiver, receiver.address
 
     def _start(self) -> None:
         """Also start the fleet. Raises ConfigurationError if its launcher cannot be created."""
         super()._start()
         folder, spec, is_new = self._folder, self._job.spec, not self._folder.is_reattached
         launcher = self._duties.make_launcher()
-        outputs = RemoteLogs(folder.outputs, folder.log_of, self._job.started_at)
+        outputs = self._outputs = RemoteLogs(folder.outputs, folder.log_of, self._job.started_at)
         self._job_search = JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs, self._report_event)
         self._fleet = self._make_fleet(launcher, outputs, spec.workers + spec.servers if is_new else 0, self._search)
-        self._fleet.manages = is_new
+        self._fleet.manages, self._fleet.receiver = is_new, self._receiver
         self._fleet.start()
 
     def _on_signal(self, number: int) -> None:
@@ -70,6 +82,8 @@ class SubmitAgent(ClusterAgent):
 
     def _search(self) -> None:
         """Look for a job without a leader, and pass what is found to the event loop. Runs on the fleet's thread."""
+        self._receiver.follow_host([one.address for one in self._moved_job.coordinators])
+        self._reporter.results = self._receiver.address
         match self._job_search.look(self._moved_job, self._cluster_state, self._closing.led_at):
             case Summary() as summary:
                 self._found_end = summary
@@ -127,6 +141,11 @@ class SubmitAgent(ClusterAgent):
     def _outcome(self) -> Outcome | None:
         if not self._has_ended:
             return None
-        if (ended := self._found_end) is None:
-            return super()._outcome()
-        return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure), is_own=False)
+        if (ended := self._found_end) is not None:
+            outcome = Outcome(ended, ended.failure, exit_code(ended.status, ended.failure), is_own=False)
+        elif (own := super()._outcome()) is None:
+            return None
+        else:
+            outcome = own
+        summary = self._fleet.undelivered.added_to(with_final_checkpoint(outcome.summary, self._outputs))
+        return replace(outcome, summary=summary)

@@ -58,7 +58,8 @@ class Messages:
 
 def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
     """Store the options of `orch run --on` that concern only this host, and a new job's first cluster state."""
-    ports = submit_host_state.read(claimed.path).ports if claimed.is_reattached else None
+    before = submit_host_state.read(claimed.path) if claimed.is_reattached else Submission()
+    ports = before.ports
     if job.spec.coordinators_move and not claimed.is_reattached:
         first = job.coordinators[0]
         ports = first.address, first.peer_address
@@ -66,7 +67,7 @@ def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
         cluster_state = initial_cluster_state(job.spec, job.started_at)
         saved_states.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
     page = {field.name: getattr(options, field.name) for field in fields(DashboardOptions)}
-    submit_host_state.write(claimed.path, Submission(ports, str(options.summary or ""), **page))
+    submit_host_state.write(claimed.path, Submission(ports, str(options.summary or ""), before.results, **page))
 
 
 def restart(path: Path, run: float | None = None) -> bool:
@@ -171,22 +172,29 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
     from orch_runtime.cluster.cluster_agent import Duties
     from orch_runtime.cluster.dashboard_telemetry import duty_of_submitter
     from orch_runtime.cluster.submit.submit_agent import SubmitAgent
+    from orch_runtime.frontend.output.final_state import Role
+    from orch_runtime.rpc.submit_host_store import VARIABLE
 
     use_one_arena()
     display, environment = Messages(), launcher_factory.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ
     with (
         log_to(claimed.path / "agent.log"),
+        submit_host_state.receiving(claimed.path, job, display.announce) as receiver,
         show_dashboard(own, claimed, job, host_of(own.ports[0]) if own.ports else "") as shown,
         duty_of_submitter(claimed.path, job.spec, own, shown if is_watched else None, display.announce) as duty,
     ):
         is_watched &= bool(shown.receiver_for_hosts) or job.spec.telemetry == "otlp"  # leave other exporters alone
         if is_watched:  # without a receiver, remote agents must not export to the default one
-            receiver = shown.receiver_for_hosts
-            environment |= {launcher_factory.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
+            address = shown.receiver_for_hosts
+            environment |= {launcher_factory.RECEIVER: address} if address else {"OTEL_SDK_DISABLED": "true"}
         for word in (*words, *shown.words):
             display.announce(word)
-        make = partial(launcher_factory.of_job, claimed.path, job, environment)
-        agent = partial(SubmitAgent, claimed, job, display, Duties(own.ports, make, duty), is_watched=is_watched)
-        outcome = supervise(agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display)
+        make = partial(launcher_factory.of_job, claimed.path, job, environment | {VARIABLE: receiver.address})
+        agent = partial(
+            SubmitAgent, claimed, job, display, Duties(own.ports, make, duty), receiver, is_watched=is_watched
+        )
+        outcome = supervise(
+            agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display, role=Role.OWNER
+        )
     return INTERRUPTED if outcome is None else outcome.exit_code

@@ -14,6 +14,7 @@ from orch_runtime.frontend.options.flag_lists import ways_to_resume
 from orch_runtime.frontend.options.option_values import OptionValues
 from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.shared import location_of
+from orch_runtime.local.temporary_places import is_package_cache
 
 if TYPE_CHECKING:
     from orch_runtime.frontend.resume.find_checkpoints import Resumed
@@ -80,4 +81,6 @@ def checkpoint_location(given: str | None) -> str:
         available = plugins.installed().available()
         known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)
         return CHECKPOINTS if known else ""
-    return "" if given == "off" else location_of(given)
+    if is_package_cache(location := "" if given == "off" else location_of(given)):
+        checks.refuse(f"Ray will delete {location}: give --checkpoint a shared folder or a bucket, or leave it out")
+    return location

@@ -16,11 +16,11 @@ from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY, run_folders
-from orch_runtime.checkpoints import manifests
-from orch_runtime.frontend.output import resume_command
+from orch_runtime.checkpoints import local_copies, manifests
+from orch_runtime.frontend.output import final_state, resume_command
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.run import KILLED
@@ -59,12 +59,17 @@ class End:
     mode: str = ""  # see `JobSpec.mode`
     by_guard: bool = False  # the guard has stopped the job, and `command` has any options that get past that
     short_command: str = ""  # `orch resume NAME` if that does the same as `command`, and otherwise ""
+    upload_command: str = ""  # set while the final checkpoint is only in the job's folder, and not in the job's store
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
 
     def words(self) -> list[str]:
-        """Return the lines that show the user what was saved and how to resume; none if the job finished."""
+        """Return the lines that show the user what was saved and which commands to run next."""
+        upload = [f"to upload the final checkpoint: {self.upload_command}"] if self.upload_command else []
+        return [*self._about_resuming(), *upload]
+
+    def _about_resuming(self) -> list[str]:
         if self.how == JobStatus.FINISHED:
             return []
         if self.how == KILLED and self.part == LAUNCHER:
@@ -98,7 +103,7 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     ended, failure = outcome(path, summary), (summary or {}).get("failure") or {}
     by_guard, remedy = failure.get("kind") == "guard", failure.get("remedy", ())
     has_failed = ended.how == JobStatus.FAILED
-    saved = None if ended.how == LEFT else _saved(path, described, has_failed=has_failed, good=by_guard)
+    saved = None if ended.how == LEFT else _saved(path, described, summary or {}, has_failed=has_failed, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     current = resume_command.updated(described, path)
     if saved is not None and saved.earlier and not ended.part and not remedy:
@@ -114,6 +119,9 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
         command = resume_command.attaching(described)
     elif command and resumes and keeps and not remedy and _resume_repeats(path, current, saved):
         ended = replace(ended, short_command=resume_command.short(current, path.name))
+    final = str((summary or {}).get("final_checkpoint", ""))
+    if local_copies.is_copy(final) and Path(final, manifests.MANIFEST).exists():
+        ended = replace(ended, upload_command=final_state.upload_command(final, described))
     return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)
 
 
@@ -128,10 +136,17 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     noted = [int(last) for note in path.glob("notes/*") if (last := last_step(note)) is not None]
     step = max(noted, default=None) if summary is None else int(summary.get("steps", 0))
     part = "" if "@" not in path.name else "agent" if described.agent_pid else COORDINATOR
-    if described.on and step != 0:
+    if described.on and step != 0 and (summary is None or _may_be_saved_elsewhere(described.spec)):
         part = LAUNCHER
     written = [file.stat().st_mtime for pattern in TRACES for file in path.glob(pattern)]
     return End(how, why, step, max(written, default=described.started_at), None, "", part, described.spec.mode)
+
+
+def _may_be_saved_elsewhere(spec: JobSpec) -> bool:
+    """Return whether an ended job of `--on` may have checkpoints that the submitting host cannot see."""
+    if spec.cluster is None or scheme_of(spec.checkpoint) or traits_of(spec.mode).script_saves:
+        return True
+    return spec.cluster.lasting_folders != ()
 
 
 def describe(path: Path) -> list[str]:
@@ -232,14 +247,17 @@ def _reported_checkpoints(path: Path) -> list[str]:
     return names
 
 
-def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = False) -> Saved | None:
+def _saved(
+    path: Path, described: JobFile, summary: Mapping[str, Any], *, has_failed: bool, good: bool = False
+) -> Saved | None:
     """Return the checkpoint that `--resume` would use, or None. With `good`, only one with finite weights counts.
 
     A checkpoint in a remote store is identified from the event log, to avoid waiting for the network. So is a
     save in a mode, which uses no store.
     """
     if traits_of(described.spec.mode).script_saves or scheme_of(described.spec.checkpoint):
-        names = _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
+        final = str(summary.get("final_checkpoint", "")).rpartition("/")[2]
+        names = [final] if final else _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:
         stored = next((one for one in find_checkpoints.of_folder(path) if one.runs.next or one.is_broken), None)

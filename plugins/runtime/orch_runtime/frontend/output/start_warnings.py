@@ -13,19 +13,22 @@ from orch_runtime.agent import folder
 from orch_runtime.frontend.options.command_line import split_own, value_of
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
+from orch_runtime.local.temporary_places import is_package_cache
 from orch_runtime.mode_traits import traits_of
 
 
-def missing_store(options: RunOptions) -> list[str]:
-    """Return a warning if a new job cannot write checkpoints, unless the user has turned checkpoints off."""
-    return [f"WARNING: {text}" for text in _missing_store(options.asked, (*options.implied, *options.typed))]
+def result_warnings(options: RunOptions) -> list[str]:
+    """Return a warning if a new job cannot write checkpoints, or if its script's files will not be kept."""
+    found = _missing_store(options.asked, (*options.implied, *options.typed))
+    return [f"WARNING: {text}" for text in (*found, *([] if options.on else _lost_directory(os.getcwd())))]
 
 
-def with_missing_store(summary: Summary, job: JobFile) -> Summary:
-    """Add the warning of :func:`missing_store` to the summary of a job that `orch run` has started."""
+def with_result_warnings(summary: Summary, job: JobFile) -> Summary:
+    """Add the warning of :func:`result_warnings` to the summary of a job that `orch run` has started."""
     if job.again[:1] != ("run",):
         return summary
-    return replace(summary, warnings=(*summary.warnings, *_missing_store(job.spec, split_own(job.again[1:]))))
+    found = (*_missing_store(job.spec, split_own(job.again[1:])), *([] if job.on else _lost_directory(job.directory)))
+    return replace(summary, warnings=(*summary.warnings, *found))
 
 
 def same_command(options: RunOptions) -> list[str]:
@@ -42,6 +45,15 @@ def _missing_store(spec: JobSpec, option_words: Sequence[str]) -> list[str]:
         return []
     reason = plugins.missing("checkpoint", plugins.LOCAL)
     return [f"this job writes no checkpoints and cannot be resumed, because {reason}"]
+
+
+def _lost_directory(directory: str) -> list[str]:
+    if not is_package_cache(directory):
+        return []
+    return [
+        f"Ray will delete the files that the script writes to its working directory, but keeps the job's folder in "
+        f"{folder.home()}: give the script an absolute path, or add --on ray, which keeps the files of run.save"
+    ]
 
 
 def _jobs_of_same_command(options: RunOptions) -> Iterator[str]:

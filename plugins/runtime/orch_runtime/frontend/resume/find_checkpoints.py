@@ -4,8 +4,9 @@ Checkpoints are found through the job folder. If the folder is lost, as in a new
 that ``--checkpoint`` names: a manifest contains everything that a job needs to resume.
 """
 
+import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -13,12 +14,13 @@ from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.job import UNHEARD, JobFile, JobSpec
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS, run_folders
-from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.checkpoints import local_copies, manifests, runs
+from orch_runtime.checkpoints.combined_store import CombinedStore
 from orch_runtime.frontend.resume.checkpoint_choice import is_unique
 from orch_runtime.local import code_versions
 from orch_runtime.protocol.checkpoint.ancestry import Run, Runs
@@ -27,6 +29,8 @@ from orch_runtime.protocol.checkpoint.records import Recipe, Start, Trust
 MOST = 100  # maximum number of checkpoints that a resumed job tries in turn
 JOBS_COMPARED = 10
 OTHER_WAYS = "--resume-from NAME takes one that `orch checkpoint ls` lists, and a start without resuming begins anew"
+NAME = re.compile(r"[0-9a-f]{11}-step-\d+-\d+")
+ONLY_COPIES = "only the copies in the job's folder are used"
 BEGINS = "--auto-resume begins a job that has none"
 
 
@@ -190,7 +194,7 @@ def best(found: Iterator[StoredRuns]) -> Resumed | None:
 def refuse_if_lost(paths: Iterable[Path]) -> None:
     """Raise ConfigurationError if the last run that has saved in these job folders has nothing left in its location."""
     path, run = next(
-        ((path, run) for path in paths for run in reversed(run_folders(path)) if _has_saved(run)), (None, None)
+        ((path, run) for path in paths for run in reversed(run_folders(path)) if _last_saved(run)), (None, None)
     )
     if path is None or run is None:
         return
@@ -205,11 +209,14 @@ def refuse_if_lost(paths: Iterable[Path]) -> None:
         )
 
 
-def _has_saved(run: Path) -> bool:
-    """Return whether the event log in a run's folder shows a complete checkpoint."""
+def _last_saved(run: Path) -> str:
+    """Return the name of the last checkpoint in the event log of a run's folder, or "" if the log shows none."""
+    found = ""
     with suppress(OSError), (run / EVENTS).open(encoding="utf-8", errors="replace") as lines:
-        return any('"kind": "checkpoint"' in line for line in lines)
-    return False
+        for line in lines:
+            if '"kind": "checkpoint"' in line:
+                found = name[0] if (name := NAME.search(line)) else UNHEARD
+    return found
 
 
 def of_folder(path: Path) -> Iterator[StoredRuns]:
@@ -260,18 +267,39 @@ def readable(location: str) -> Iterator[None]:
         raise ConfigurationError(f"the checkpoints in {error.filename or location} cannot be read: {why}") from error
 
 
-def store_of(path: Path, spec: JobSpec) -> CheckpointStore:
-    """Open the checkpoint store that `spec` names for the job in the folder `path`.
+def store_of(path: Path, spec: JobSpec, complain: Callable[[str], None] | None = None) -> CheckpointStore:
+    """Open the checkpoint store that `spec` names for the job in the folder `path`, with the job's local copies.
 
-    Raises ConfigurationError or PluginError.
+    If there are such copies and the store fails, they are used alone: with `complain`, which gets the reason, and
+    otherwise only if the job has saved nothing since. Raises ConfigurationError or PluginError.
     """
     if not spec.checkpoint:
         raise ConfigurationError(
             f"job {spec.name} has no checkpoints: it ran with --checkpoint off, or without a checkpoint plugin"
         )
-    return plugins.installed().make_checkpoint_store(
-        replace(spec, name=folder.job_of(path) or spec.name).checkpoint_url(str(path.parent))
-    )
+    spec, home = replace(spec, name=folder.job_of(path) or spec.name), path.parent if path.name else folder.home()
+    url, copies = spec.checkpoint_url(str(home)), local_copies.existing(spec, home)
+    try:
+        store = plugins.installed().make_checkpoint_store(url)
+    except ConfigurationError as error:  # for example, the credentials are missing
+        if copies is None or complain is None:
+            raise
+        complain(f"{error}; {ONLY_COPIES}")
+        return copies
+
+    def on_error(_: CheckpointStore, error: Exception, keys: Sequence[str]) -> None:
+        if complain is not None:
+            complain(f"{error}; {ONLY_COPIES}")
+        elif not _is_newest(home / spec.name, manifests.whole(keys)):
+            raise error
+
+    return store if copies is None else CombinedStore([copies, store], store, on_error)
+
+
+def _is_newest(path: Path, names: Sequence[str]) -> bool:
+    """Return whether the job in the folder `path` has reported no checkpoint after the newest of `names`."""
+    newest = max(map(manifests.age_of, names), default=None)
+    return newest is not None and all(manifests.age_of(_last_saved(run)) <= newest for run in run_folders(path))
 
 
 def jobs_in(location: str) -> tuple[str, list[str]]:
@@ -280,11 +308,20 @@ def jobs_in(location: str) -> tuple[str, list[str]]:
     `location` is a URL or an absolute path. It is either that parent location, or the folder of a single job, in which
     case only that job is listed.
     """
-    store = plugins.installed().make_checkpoint_store(location)
-    with readable(location):
-        if jobs := manifests.jobs(store):
-            return location, jobs
-        is_one_jobs = any(manifests.whole(store.list("")))
+    home = folder.home()
+    specs = (JobSpec(JobName(path.name), checkpoint=location) for path in folder.newest_first(home))
+    unsent = [spec.name for spec in specs if local_copies.existing(spec, home) is not None]
+    try:
+        store = plugins.installed().make_checkpoint_store(location)
+        with readable(location):
+            jobs = manifests.jobs(store)
+            is_one_jobs = not jobs and any(manifests.whole(store.list("")))
+    except OrchError:
+        if not unsent:
+            raise
+        return location, [*unsent]  # opening one of them decides whether its copy suffices
+    if jobs or unsent:
+        return location, [*(name for name in unsent if name not in jobs), *jobs]
     above, name = _parted(location)
     return (above, [name]) if is_one_jobs and above else (location, [])
 
@@ -296,7 +333,7 @@ def _parted(location: str) -> tuple[str, str]:
     return (f"{root}{above.rstrip('/') or slash}" if slash else "", name)
 
 
-def store_in(location: str, job: str | None) -> CheckpointStore:
+def store_in(location: str, job: str | None, complain: Callable[[str], None] | None = None) -> CheckpointStore:
     """Open the checkpoint store of `job`, or of the newest job, in a location as :func:`jobs_in` accepts it.
 
     Raises ConfigurationError or PluginError.
@@ -304,7 +341,7 @@ def store_in(location: str, job: str | None) -> CheckpointStore:
     above, jobs = jobs_in(location)
     if not jobs or (job is not None and job not in jobs):
         raise _lacking(location, job, jobs)
-    return store_of(Path(), JobSpec(JobName(job or jobs[0]), checkpoint=above))
+    return store_of(Path(), JobSpec(JobName(job or jobs[0]), checkpoint=above), complain)
 
 
 def is_of(path: Path, script: str, args: Sequence[str] | None = None) -> bool:

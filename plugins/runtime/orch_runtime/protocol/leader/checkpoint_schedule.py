@@ -13,12 +13,11 @@ checkpoints themselves.
 from dataclasses import replace
 from itertools import pairwise
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
+from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.contracts.job import UNHEARD
-from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 NAMES_KEPT = 8
@@ -89,14 +88,9 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
     return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
 
 
-def unsaved_end(cluster_state: ClusterState, wall: float) -> Failure | None:
-    """Return the failure of a job that has ended with steps which its store has failed to save, or None."""
-    assert cluster_state.finished is not None
-    steps, saved = cluster_state.finished.steps, step_and_view(("", *cluster_state.named_checkpoints)[-1])[0]
-    if cluster_state.unsaved <= cluster_state.saved or (saved := saved or cluster_state.resumed_at) >= steps:
-        return None
-    message = f"the job has stopped, but its store has failed to save the steps after {saved}: repair it, and resume"
-    return Failure(cluster_state.ended[0], "checkpoint", message, step=GlobalStep(steps), at=wall)
+def has_failed_last(cluster_state: ClusterState) -> bool:
+    """Return whether the newest checkpoint that the members have tried to write has failed."""
+    return cluster_state.unsaved > cluster_state.saved
 
 
 def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:

@@ -41,7 +41,7 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, workers_in
+from orch_core.contracts.ids import MAIN, SUBMITTER, GlobalStep, Term, WorkerId, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.messages.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_runtime.protocol.leader import (
@@ -296,6 +296,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         evaluated_at=evaluated.evaluated_at if evaluated else None,
         agents=heard_agents(cluster_state, observed, now),
         unhosted=unhosted(cluster_state, observed, now),
+        results="" if (submitter := observed.agents.get(SUBMITTER)) is None else submitter.status.results,
     )
 
 
@@ -366,7 +367,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     )
     failure = None
     if how is JobStatus.STOPPED:
-        failure = checkpoint_schedule.unsaved_end(cluster_state, wall) or cluster_state.deferred_failure
+        failure = cluster_state.deferred_failure
     elif how is JobStatus.FINISHED and main_worker.is_missing(cluster_state, cluster_state.ended):
         can_start = has_agent(MAIN, cluster_state, observed, now)
         cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)

@@ -50,6 +50,15 @@ class Annotations:
 
         self._later("best-not-checked", check)
 
+    def discard_copy(self, discard: Callable[[CheckpointStore], None]) -> None:
+        """Call `discard` with the store once the last checkpoint is done, unless the store has failed to take that."""
+
+        def check() -> None:
+            if not self._queue.is_in_trouble:
+                self._later("copy-kept", lambda store, _: discard(store))
+
+        self._queue.add_chore(check)
+
     def _later(self, event: str, task: Callable[[CheckpointStore, CheckpointCleanup], None]) -> None:
         def run() -> None:
             try:

@@ -10,7 +10,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import TypeVar
 
 from tenacity import Retrying, retry_if_exception, stop_before_delay, wait_exponential
@@ -113,9 +112,19 @@ class PartWriter:
 
     def _write_queued(self, queued: QueuedPart) -> None:
         """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
-        (part, size, costs), self._is_written = queued, False
+        (part, size, costs), self._is_written, has_failed = queued, False, True
+
+        def attempt() -> None:
+            try:
+                self._write(part, size, costs)
+            except Exception:
+                if part.last:
+                    self._queue.met_error()
+                raise
+
         try:
-            self.retry(partial(self._write, part, size, costs), math.inf if part.last and not part.alone else BLIP_S)
+            self.retry(attempt, math.inf if part.last and not part.alone else BLIP_S)
+            has_failed = False
         except Abandoned as why_not:
             logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
             if part.last:
@@ -126,6 +135,8 @@ class PartWriter:
             self._reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
             self._schedule.missed()
             costs.failed(cost_metrics.reason_of(error))
+        if part.last:
+            self._queue.last_done(has_failed=has_failed)
         costs.end()
 
     def retry(self, act: Callable[[], None], patience_s: float = BLIP_S) -> None:
@@ -179,7 +190,8 @@ class PartWriter:
             cleanup.add(part.name, manifest)
             costs.whole(manifests.own_bytes(manifest) + manifests.added_bytes(manifest))
             self._completed(part.name, part)
-            for text in warnings(cleanup.there, manifest, self._policy.keep.best):
+            may_lack_best = self._policy.is_temporary and manifests.origins(manifest)
+            for text in warnings(cleanup.there, manifest, None if may_lack_best else self._policy.keep.best):
                 self._reporter.warn(text)
             _tidy(store, cleanup, part.name, replaced)
 

@@ -19,6 +19,7 @@ from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.checkpoint.records import Start, Trust
 from orch_runtime.protocol.leader.main_worker import REPEATS_END
 from orch_runtime.worker.checkpoint import cost_metrics
+from orch_runtime.worker.checkpoint.other_places import OtherPlaces
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
@@ -36,9 +37,15 @@ class CheckpointReader:
     """The reading side of a worker's checkpoints. Used by the script's thread."""
 
     def __init__(
-        self, connection: StoreConnection, policy: RetentionPolicy, news: Callable[[], News], ranks: LocalRanks
+        self,
+        connection: StoreConnection,
+        policy: RetentionPolicy,
+        news: Callable[[], News],
+        ranks: LocalRanks,
+        elsewhere: OtherPlaces,
     ) -> None:
         self._connection, self._policy, self._news, self._ranks = connection, policy, news, ranks
+        self._elsewhere = elsewhere
         self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
         self.in_doubt: set[str] = set()  # as of the last listing
 
@@ -55,7 +62,10 @@ class CheckpointReader:
                 written with another seed.
         """
         self.error = ""
-        store, present = self._list()
+        store, present = self._list(names)
+        if self._may_be_on_its_way(names, present):
+            time.sleep(AGAIN_S)
+            store, present = self._list(names)
         mine = [] if store is None else [*self._candidates(store, present, names)]
         everybody = self._ranks.gather("listing checkpoints", (store is not None, mine, self.error))
         self.error = next((error for *_, error in everybody if error), "")
@@ -101,13 +111,13 @@ class CheckpointReader:
 
     def first_step(self, names: Sequence[str]) -> GlobalStep:
         """Return the global step of the first checkpoint that :meth:`read` would try, or 0 if there is none."""
-        store, present = self._list()
+        store, present = self._list(names)
         name = None if store is None else next(iter(self._candidates(store, present, names)), None)
         return GlobalStep(0 if name is None else manifests.step_of(name) or 0)
 
     def origin(self, names: Sequence[str]) -> tuple[Mapping[str, Any], bool] | None:
         """Return the first readable manifest that :meth:`read` would try, and whether this run has gone back to it."""
-        store, present = self._list() if names else (None, ())
+        store, present = self._list(names) if names else (None, ())
         if store is None:
             return None
         for name in self._candidates(store, present, names):
@@ -165,7 +175,12 @@ class CheckpointReader:
         self.error = found.damaged
         return () if found.next is None else reversed(found.next.names)
 
-    def _list(self) -> tuple[CheckpointStore | None, Sequence[str]]:
+    def _may_be_on_its_way(self, names: Sequence[str], present: Sequence[str]) -> bool:
+        """Return whether a host that has just been preempted may be about to deliver the newest of `names`."""
+        is_missing = bool(names) and names[-1] not in (*present, NEWEST)
+        return is_missing and self._elsewhere.submit_host is not None and not self._news().living
+
+    def _list(self, names: Sequence[str]) -> tuple[CheckpointStore | None, Sequence[str]]:
         """Return the store and the names of its complete checkpoints, or None and no names if that fails.
 
         An unreachable store may still have checkpoints, so this retries for `STORE_WAIT_S`. It stops at once if other
@@ -174,7 +189,7 @@ class CheckpointReader:
         until = time.monotonic() + STORE_WAIT_S
         while True:
             try:
-                store = self._connection.for_reading()
+                store = self._elsewhere.around(self._connection.for_reading(), names[-1] if names else "")
                 keys = [*store.list("")]
                 present = sorted(manifests.whole(keys), key=manifests.age_of)
                 self.in_doubt = doubts.among(present, keys)

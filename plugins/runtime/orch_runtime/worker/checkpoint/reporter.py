@@ -15,7 +15,7 @@ from orch_runtime.protocol.checkpoint.retention import best, resume_candidates
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker.checkpoint.storage_format import Part
 
-MISSING = "the last checkpoint is missing; `orch checkpoint ls` shows if there is an older one"
+MISSING = "the last checkpoint is missing there; `orch checkpoint ls` shows what is saved"
 WARNINGS_KEPT = 4
 ALIKE = 0.85  # the similarity cutoff for typos: val_loss may be logged later than loss, and is no typo of it
 

@@ -21,6 +21,7 @@ class RetentionPolicy:
     every_steps: int = 0  # steps between two checkpoints, whatever they cost; 0: checkpoints are scheduled by time
     every_s: float = 0.0  # seconds between two checkpoints in a job without a leader; 0: the leader requests them
     retry_s: float = 0.0  # how long the final checkpoint is tried again after errors of the store
+    is_temporary: bool = False  # the store may vanish with its host, and so may lack the checkpoints of earlier runs
 
     @property
     def started_at(self) -> float:

@@ -12,8 +12,6 @@ Sharded tensors are gathered to local rank 0, and only in the worker that writes
 """
 
 import fcntl
-import hashlib
-import json
 import os
 import secrets
 from collections.abc import Iterator
@@ -25,10 +23,9 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import is_full, write_atomically
-from orch_runtime.local import local_ranks
+from orch_runtime.local import local_ranks, saved_files
+from orch_runtime.local.saved_files import Call
 from orch_runtime.worker.sharded import whole_tensors
-
-Call = tuple[int, int, int]  # the generation, the step, and the ordinal within the step
 
 
 class FileSaver:
@@ -72,55 +69,32 @@ class FileSaver:
             return
         with ExitStack() as stack:
             try:
-                record = stack.enter_context(_locked(self._folder / "saves", target))
+                record = stack.enter_context(_locked(saved_files.record_of(self._folder, target)))
             except OSError as error:
                 if not is_full(error):
                     raise
                 yield f"{secrets.token_hex(4)}."
                 return
-            newest, mark = _last(record)
+            newest, mark = saved_files.last(record)
             if newest >= call:
                 yield None
                 return
             if not mark:
                 mark = secrets.token_hex(4)
-                _note(record, newest, mark)
+                saved_files.note(record, newest, mark)
             yield f"{mark}."
-            _note(record, call, mark)
+            saved_files.note(record, call, mark)
 
 
 @contextmanager
-def _locked(folder: Path, target: Path) -> Iterator[int]:
-    folder.mkdir(exist_ok=True)
-    name = hashlib.sha256(os.fsencode(target)).hexdigest()[:32]
-    record = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _locked(path: Path) -> Iterator[int]:
+    record = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(record, fcntl.LOCK_EX)
         yield record
     finally:
         with suppress(OSError):  # a network file system reports failed writes here
             os.close(record)
-
-
-def _last(record: int) -> tuple[Call, str]:
-    """Read the call of the newest save and this host's mark for temporary files from a lock file.
-
-    A record that was truncated by a kill counts as no save.
-    """
-    try:
-        step, ordinal, *rest = json.loads(os.pread(record, 100, 0))  # earlier releases wrote fewer values
-        return (int(rest[1]) if rest[1:] else 0, int(step), int(ordinal)), "".join(rest[:1])
-    except (ValueError, TypeError):
-        return (0, -2, 0), ""
-
-
-def _note(record: int, call: Call, mark: str) -> None:
-    generation, step, ordinal = call
-    try:
-        os.pwrite(record, json.dumps([step, ordinal, mark, generation]).encode().ljust(64), 0)
-    except OSError as error:
-        if not is_full(error):
-            raise
 
 
 def _write(target: Path, obj: Any, mark: str = "") -> None:

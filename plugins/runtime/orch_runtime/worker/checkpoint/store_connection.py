@@ -1,15 +1,17 @@
 """Opening a worker's checkpoint store, and finding out which members share it."""
 
+import errno
 import logging
 import secrets
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from tenacity import Retrying, retry_if_not_result, sleep_using_event, wait_exponential
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError, Unreachable
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.checkpoint import cost_metrics
 
@@ -25,17 +27,25 @@ logger = logging.getLogger(__name__)
 class StoreConnection:
     """A worker's checkpoint store, which the writer thread opens so that a hung store cannot block the script.
 
-    `open_store` is None if the job has no store. `changed` guards the result of opening.
+    `open_store` is None if the job has no store. `changed` guards the result of opening. `is_shared` means that the
+    user has named the store, which is not in the job's folder.
     """
 
     def __init__(
-        self, open_store: Callable[[], CheckpointStore] | None, changed: threading.Condition, *, one_host: bool
+        self,
+        open_store: Callable[[], CheckpointStore] | None,
+        changed: threading.Condition,
+        *,
+        one_host: bool,
+        is_shared: bool = False,
     ) -> None:
         self._open_store, self._changed, self._one_host = open_store, changed, one_host
+        self._is_shared = is_shared
         self._is_opening = False  # possibly for longer than OPENING_S
         self.store: CheckpointStore | None = None
         self.store_id: int | None = None  # equal for members that see the same store; 0: unusable; None: not known yet
         self.error = ""  # why `store_id` is 0
+        self.refusal = ""  # the same, if that will not change until the user changes something
         self.on_reopened: Callable[[int], None] = lambda store_id: None
         self._closed = threading.Event()
 
@@ -121,14 +131,29 @@ class StoreConnection:
         try:
             store = self._open_store()
             store_id = 1 if self._one_host else _identity(store)
+            if not self._one_host and self._is_shared:
+                _try_writing(store)
         except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
             why = str(error) or type(error).__name__
+            self.refusal = why if self._is_shared and _is_refusal(error) else ""
             if why != self.error:
                 logger.warning("event=no-checkpoints why=%r", why)
                 cost_metrics.failed(cost_metrics.reason_of(error))
             return 0, why
-        self.store = store
+        self.store, self.refusal = store, ""
         return store_id, ""
+
+
+def _try_writing(store: CheckpointStore) -> None:
+    """Write and delete an empty object, because credentials may permit only reading. Raises the store's errors."""
+    store.put(key := f"trial-{secrets.token_hex(6)}", b"")
+    with suppress(OrchError, OSError):  # checkpoints can be written all the same
+        store.delete(key)
+
+
+def _is_refusal(error: Exception) -> bool:
+    is_forbidden = isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EPERM, errno.EROFS)
+    return is_forbidden or isinstance(error, ConfigurationError | PluginError)
 
 
 def _identity(store: CheckpointStore) -> int:

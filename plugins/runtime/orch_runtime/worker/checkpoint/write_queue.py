@@ -1,5 +1,6 @@
 """The queue of checkpoint parts between the script's thread and the writer thread, and its timeouts."""
 
+import math
 import threading
 import time
 from collections import deque
@@ -13,6 +14,7 @@ from orch_runtime.worker.checkpoint.storage_format import Part
 POLL_S = 0.1
 HANGS_S = 300.0  # a store that makes no progress on a part for this long counts as hung
 STALLED_S = 20.0  # how long an exiting process waits for a store that makes no progress
+TROUBLE_S = 5.0  # a last checkpoint is copied to the job's folder after errors or silence for this long
 JOINED_PER_S = 100e6  # the assumed minimum bytes per second at which a store silently assembles an uploaded object
 
 
@@ -42,6 +44,7 @@ class WriteQueue:
         self._outdated: list[Part] = []  # uncopied parts whose tensors the script has changed since
         self._progress_at = 0.0  # time.monotonic() when the store last accepted data or answered
         self._longest_s = 0.0  # the longest time that writing a part has taken
+        self._trouble_at = math.inf  # when errors have lasted for TROUBLE_S; 0 if the newest last part has failed
         self.joining_s = 0.0  # how long a working store may be silent at the end of the newest part
         #: Builds any member's part of the final checkpoint. None once the script may have changed that state.
         self.make_final_part: Callable[[int], Part] | None = None
@@ -73,6 +76,12 @@ class WriteQueue:
         """
         return STALLED_S + self.joining_s + self._longest_s
 
+    @property
+    def is_in_trouble(self) -> bool:
+        """Whether the last checkpoint has failed, or the store has refused it or been silent for `TROUBLE_S`."""
+        silent_at = self._progress_at + TROUBLE_S + self.joining_s if self._parts else math.inf
+        return time.monotonic() >= min(self._trouble_at, silent_at)
+
     def stalls_at(self, since: float) -> float:
         """Return the time that lies `patience_s` after `since` or after the store's last progress, if that is later."""
         return max(since, self._progress_at) + self.patience_s
@@ -86,6 +95,7 @@ class WriteQueue:
         """Queue a part for the writer thread, and restart the timeouts."""
         with self._changed:
             self._progress_at, self.joining_s = time.monotonic(), queued.part.size / JOINED_PER_S
+            self._trouble_at = math.inf
             self._parts.append(queued)
             self._changed.notify_all()
 
@@ -101,13 +111,15 @@ class WriteQueue:
             self._optional.extend(chores)
             self._changed.notify_all()
 
-    def write_and_wait(self, queued: QueuedPart) -> str:
+    def write_and_wait(self, queued: QueuedPart, meanwhile: Callable[[], None]) -> str:
         """Queue an uncopied part that holds the whole state, and wait until it is written or the store stalls.
 
-        Returns the name of the checkpoint that contains the state, or "" if it was not saved.
+        `meanwhile` is called before the wait. Returns the name of the checkpoint that contains the state, or "" if it
+        was not saved.
         """
         self.alone, self._saved_as = queued.part, ""
         self.add(queued)
+        meanwhile()
         with self._changed:
             while any(waiting is queued for waiting in self._parts):
                 left_s = self._progress_at + STALLED_S + self._longest_s - time.monotonic()
@@ -175,6 +187,14 @@ class WriteQueue:
     def made_progress(self) -> None:
         """Record that the store has just accepted data or answered."""
         self._progress_at = time.monotonic()
+
+    def met_error(self) -> None:
+        """Record that an attempt to write the last checkpoint has failed."""
+        self._trouble_at = min(self._trouble_at, time.monotonic() + TROUBLE_S)
+
+    def last_done(self, *, has_failed: bool) -> None:
+        """Record that the writer thread has finished or given up a part of the last checkpoint."""
+        self._trouble_at = 0.0 if has_failed else math.inf
 
     def written(self, took_s: float) -> None:
         """Record how long writing a part took, so that the timeouts allow for a slow store."""

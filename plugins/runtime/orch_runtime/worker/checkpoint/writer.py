@@ -26,7 +26,8 @@ from functools import partial
 from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
@@ -38,7 +39,9 @@ from orch_runtime.worker.checkpoint import doubt_marks
 from orch_runtime.worker.checkpoint.annotations import Annotations
 from orch_runtime.worker.checkpoint.copy_memory import CopyMemory
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
+from orch_runtime.worker.checkpoint.local_copy import LocalCopy
 from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics, Score
+from orch_runtime.worker.checkpoint.other_places import NOWHERE, OtherPlaces
 from orch_runtime.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
 from orch_runtime.worker.checkpoint.reader import CheckpointReader
@@ -72,6 +75,7 @@ class CheckpointWriter:
         before_part: Called by the writer thread before it writes a part.
         read_unwritten: Returns the newest save that another local rank has failed to write, and the reason.
         worker: The id of this worker.
+        elsewhere: The places that have checkpoints of the job apart from its store.
     """
 
     wants_results = False
@@ -85,8 +89,9 @@ class CheckpointWriter:
         before_part: Callable[[], None] = lambda: None,
         read_unwritten: ReadUnwritten = lambda: None,
         worker: WorkerId = WorkerId(""),
+        elsewhere: OtherPlaces = NOWHERE,
     ) -> None:
-        self._ranks, self._news, self._worker = local_ranks.current(), news, worker
+        self._ranks, self._news, self._worker, self._elsewhere = local_ranks.current(), news, worker, elsewhere
         self._layout: LocalLayout | None = None  # None with one process
         self._policy = policy = policy or RetentionPolicy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
@@ -96,13 +101,18 @@ class CheckpointWriter:
         self.decisions: Callable[[], Mapping[str, Any]] = dict  # returns further entries for a manifest
         self._has_peers = False
         changed = threading.Condition()
-        self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
+        self._connection = StoreConnection(
+            open_store, changed, one_host=policy.one_host, is_shared=elsewhere.folder_of_copies is not None
+        )
         self._queue = WriteQueue(changed)
         self._agreement = SaveAgreement()
         self._memory = CopyMemory()
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell, read_unwritten)
-        self.reader = CheckpointReader(self._connection, policy, news, self._ranks)
+        self.reader = CheckpointReader(self._connection, policy, news, self._ranks, elsewhere)
+        folder = elsewhere.folder_of_copies
+        self._local_copy = None if folder is None else LocalCopy(folder, self._ranks, self._reporter.warn)
+        self._make_copy: Callable[[], Part] | None = None  # set while the state of the final checkpoint is intact
         self._pool = PoolWriter(self._reporter.warn)
         self._writer = PartWriter(
             self._connection,
@@ -137,12 +147,18 @@ class CheckpointWriter:
         self.is_pending = False  # a checkpoint has been agreed on since that point
         self.times_alone = 0  # calls of `save_alone` that have built a part
 
-    def open(self) -> int:
-        """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
+    def open(self, is_starting: Callable[[], bool] = lambda: False) -> int:
+        """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works.
+
+        `is_starting` returns whether nobody trains yet. Then a store that refuses this host raises ConfigurationError.
+        """
         if not self._connection.is_configured:
             return 0
         self._writer.start()
-        return self._connection.agreed_id(self._ranks)
+        store_id = self._connection.agreed_id(self._ranks)
+        if (why := self._connection.refusal) and is_starting():
+            raise ConfigurationError(self._elsewhere.explain_refusal(why))
+        return store_id
 
     def start(self, names: Sequence[str], prepared: Prepared | None = None, **script: Any) -> None:
         """Set the names of the models' tensors, which come first in a state, and the script's entries in manifests.
@@ -410,12 +426,16 @@ class CheckpointWriter:
     def needs_state(self) -> bool:
         """Return whether the script must leave its state unchanged, so that this member can write for dead members.
 
-        That lasts until the final checkpoint is complete or the store stalls.
+        That lasts until the final checkpoint is complete or the store stalls. All local ranks must call this, because
+        it writes the local copy if the store fails.
         """
-        return self._queue.needs_state()
+        is_needed = self._queue.needs_state() or (self._make_copy is not None and self.is_writing)
+        self._copy_if_store_fails()
+        return is_needed
 
     def let_go(self) -> None:
         """Release the state so that the script may change it. Parts that were copied are still written."""
+        self._make_copy = None
         self._queue.release_state()
 
     def end(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
@@ -425,6 +445,31 @@ class CheckpointWriter:
         """
         if not self._stopped:
             self._queue_final(ended_in, snapshot, copies=False)
+
+    def secure_end(self) -> None:
+        """Wait for the checkpoint that :meth:`end` has queued, and write the local copy if the store fails."""
+        if self._make_copy is not None:
+            self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
+        self._copy_if_store_fails()
+        self._make_copy = None
+
+    def _copy_if_store_fails(self) -> None:
+        if (copy := self._local_copy) is None:
+            return
+        ranks = self._ranks.gather("a failing store", (self._make_copy is not None, self._queue.is_in_trouble))
+        if self._make_copy is None or not all(can for can, _ in ranks) or not any(must for _, must in ranks):
+            return
+        part, self._make_copy = self._make_copy(), None
+        copy.write(part, is_wanted=self._writes_copy(part))
+        if not self._ranks.rank:
+            self._annotations.discard_copy(partial(copy.discard_if_stored, name=part.name))
+
+    def _writes_copy(self, part: Part) -> bool:
+        """Return False if the copy is left to the main worker, which is alive and has objects that the others lack."""
+        mains = [one for one in self._news().living or () if slot_and_incarnation(one)[0] == MAIN]
+        return (
+            part.writers.count > 1 or not part.manifest["header"]["state"].get("mine") or mains in ([], [self._worker])
+        )
 
     def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, attempt: int = 0) -> str:
         """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
@@ -442,7 +487,15 @@ class CheckpointWriter:
         part, size = self._part_of(writers, state, trust=trust)
         self.times_alone += 1
         part = replace(part, last=True, alone=attempt or self.times_alone, is_tagged=self._queue.has_ended)
-        return self._queue.write_and_wait(self._queued(part, size))
+
+        def copy_if_store_fails() -> None:
+            if self._local_copy is not None and self._ranks.size == 1:  # ranks that are failing cannot agree on it
+                self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
+                if self._queue.is_in_trouble:
+                    self._local_copy.write(part)
+                    self._annotations.discard_copy(partial(self._local_copy.discard_if_stored, name=part.name))
+
+        return self._queue.write_and_wait(self._queued(part, size), copy_if_store_fails)
 
     def claim(self, steps: int, view: ViewNumber) -> bool:
         """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
@@ -503,6 +556,12 @@ class CheckpointWriter:
             # This thread's own event would not follow the script's work.
             return replace(other, last=True, is_tagged=part.is_tagged, ready=part.ready)
 
+        def make_copy() -> Part:
+            """Build the whole state as one part, unless this member has only some of the optimizer's state."""
+            own = part.writers if snapshot.owned else alone(self._worker, part.writers.view)
+            return part_of(snapshot, own, part.save_order, part.manifest, self._names, self._layout)[0]
+
+        self._make_copy = None if self._local_copy is None else make_copy
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
         return part, size
 

@@ -829,6 +829,7 @@ class StepDriver:
         with suppress(Ended):
             self._run_between_steps()
         self._bridge.tell_now(doing="writing the last checkpoint")
+        self._checkpoints.secure_end()
         self._checkpoints.close()
         self._links.close()
 

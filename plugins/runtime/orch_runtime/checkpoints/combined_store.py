@@ -1,0 +1,62 @@
+"""One view of a job's checkpoint store and of the other places that hold copies of its checkpoints."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import OrchError
+
+#: Given a store, its error and the keys that the others have listed, raises the error unless those keys suffice.
+OnError = Callable[[CheckpointStore, Exception, Sequence[str]], None]
+
+
+def _raise(_store: CheckpointStore, error: Exception, _keys: Sequence[str]) -> None:
+    raise error
+
+
+class CombinedStore(CheckpointStore):
+    """A store that reads from several `stores`, the first that has a key, and writes to `primary`, which is among them.
+
+    If a store cannot be listed, `on_error` decides whether the listing fails. A store whose failure it accepts is not
+    read again, so that nobody waits for its timeouts twice.
+    """
+
+    def __init__(self, stores: Sequence[CheckpointStore], primary: CheckpointStore, on_error: OnError = _raise) -> None:
+        self._stores, self._primary, self._on_error = stores, primary, on_error
+        self._failed: set[CheckpointStore] = set()
+
+    def put(self, key: str, data: bytes | Iterator[bytes]) -> None:
+        self._primary.put(key, data)
+
+    def put_if_absent(self, key: str, data: bytes) -> bool:
+        return self._primary.put_if_absent(key, data)
+
+    def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
+        for store in self._working():
+            try:
+                return store.get(key, start, stop)
+            except KeyError:
+                continue
+        raise KeyError(key)
+
+    def list(self, prefix: str) -> Iterator[str]:
+        keys, errors = set[str](), {}
+        for store in self._working():
+            try:
+                keys.update(store.list(prefix))
+            except (OrchError, OSError) as error:
+                errors[store] = error
+        listed = sorted(keys)
+        for store, failure in errors.items():
+            self._on_error(store, failure, listed)
+        self._failed.update(errors)
+        return iter(listed)
+
+    def delete(self, key: str) -> None:
+        for store in self._working():
+            store.delete(key)
+
+    def free(self) -> int | None:
+        return self._primary.free()
+
+    def _working(self) -> Sequence[CheckpointStore]:
+        return [store for store in self._stores if store not in self._failed]

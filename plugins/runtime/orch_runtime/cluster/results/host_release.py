@@ -1,0 +1,105 @@
+"""The submitting host's last steps with a job's hosts: it waits for their results before the launcher removes them."""
+
+import logging
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import MAIN, slot_and_incarnation
+from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.summary import Summary
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.output.status_lines import Holding
+from orch_runtime.cluster.results.receiver import ResultReceiver
+from orch_runtime.frontend.output import final_state
+from orch_runtime.local.temporary_places import hosts_vanish
+from orch_runtime.mode_traits import traits_of
+
+EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
+RESULTS_WAIT_S = 30.0  # more time for an agent that has results, but is not delivering them
+POLL_S = 0.2
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Undelivered:
+    """The results that a job's hosts have reported and not delivered, by host."""
+
+    holdings: Mapping[str, Holding] = field(default_factory=dict)
+    holders: Sequence[str] = ()  # those hosts that still run, and so must not be removed
+    unheard: str = ""  # the main worker's host, if it has ended without any report
+
+    def added_to(self, summary: Summary) -> Summary:
+        """Return a job's summary with warnings about these results, or as a failed job's if the user lacks one."""
+        for host, holding in self.holdings.items():
+            places = ", ".join(holding.places)
+            if host in self.holders:
+                text = (
+                    f"the results on {host} have not reached this host, so orch leaves the job's hosts running: copy "
+                    f"{places} from there, and then remove the hosts"
+                )
+            elif holding.has_files:
+                text = f"{host} has ended before it had sent the files of run.save, so some may be missing: {places}"
+            else:
+                continue  # `final_state` decides whether a checkpoint is missing
+            failed = final_state.failed(summary, text) if host in self.holders or holding.ran_end else summary
+            summary = replace(summary, warnings=(*summary.warnings, text)) if failed is summary else failed
+        if self.unheard:
+            text = f"{self.unheard} has ended without a report on its results, so files of run.save may be missing"
+            summary = replace(summary, warnings=(*summary.warnings, text))
+        return summary
+
+
+def await_hosts(
+    launcher: Launcher, outputs: RemoteLogs, receiver: ResultReceiver, state: ClusterState | None, wait_s: float
+) -> Undelivered:
+    """Wait until the agents of an ended job have exited, for `wait_s` or as long as results keep arriving."""
+    since, main_host = time.monotonic(), _main_host(state)
+    while True:
+        running = _running(launcher, outputs)
+        held = {
+            host: holding
+            for host, holding in outputs.holdings.items()
+            if not holding.is_delivered and host not in receiver.delivered
+        }
+        holders = [host for host in held if running is None or host in running]
+        unheard = "" if main_host in (*outputs.holdings, *receiver.delivered) else main_host
+        is_expected = holders or (unheard and (running is None or unheard in running))
+        since = time.monotonic() if receiver.is_busy else since
+        if running == [] or time.monotonic() >= since + wait_s + (RESULTS_WAIT_S if is_expected else 0.0):
+            return Undelivered(held, holders, unheard)
+        time.sleep(POLL_S)
+
+
+def with_final_checkpoint(summary: Summary, outputs: RemoteLogs) -> Summary:
+    """Return a job's summary with the final checkpoint that one of its agents has seen, if any."""
+    seen = None if outputs.record is None else outputs.record.summary
+    is_news = seen is not None and seen.final_checkpoint and seen.steps >= summary.steps
+    return replace(summary, final_checkpoint=seen.final_checkpoint) if seen is not None and is_news else summary
+
+
+def _main_host(state: ClusterState | None) -> str:
+    """Return the host whose main worker has completed the script, if that host vanishes and reports its results."""
+    if state is None or not hosts_vanish(state.job) or traits_of(state.job.mode).script_saves:
+        return ""
+    ended = (slot for slot in state.places if slot.worker in state.ended)
+    return next((slot.host for slot in ended if slot_and_incarnation(slot.worker)[0] == MAIN), "")
+
+
+def _running(launcher: Launcher, outputs: RemoteLogs) -> list[str] | None:
+    """Read the agents' output, cancel those that wait for a host, and return the others, or None if that fails."""
+    try:
+        agents = launcher.agents()
+        for name in [name for name, state in agents.items() if state is AgentState.PENDING]:
+            launcher.stop(name)
+        if AgentState.RUNNING not in agents.values():
+            launcher.collect()  # their last lines
+        while outputs.read():
+            pass
+    except (OSError, OrchError) as error:
+        logger.warning("event=agents-unknown why=%r", str(error))
+        return None
+    return [name for name, state in agents.items() if state is AgentState.RUNNING]

@@ -1,0 +1,150 @@
+"""The submitting host's side of one transfer of results: what it reads from a host, and where it puts that."""
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, NamedTuple
+
+import msgspec
+
+from orch_core import plugins
+from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.job import JobFile
+from orch_core.filesystem import write_atomically
+from orch_runtime.checkpoints import exports, local_copies, manifests, runs, tensor_pool
+from orch_runtime.frontend.output.read_progress import sized
+from orch_runtime.local.saved_files import Call, SavedFile
+from orch_runtime.local.temporary_places import is_package_cache
+from orch_runtime.protocol.checkpoint.names import run_id
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.rpc.submit_host_store import FILE, Delivery
+
+FILES = "files"  # in the job's folder: saved files that have no place in the job's directory
+REPLACED = "replaced"  # in the job's folder: for each run, the files whose place its saved files have taken
+RECEIVED = "received.json"  # in the job's folder: the files of ``run.save`` that have arrived, in all runs
+PIECE = 8 << 20
+PROGRESS_S = 10.0
+
+
+class _Received(NamedTuple):
+    """The record of a file that has arrived."""
+
+    run: str
+    call: Call
+    stamp: tuple[int, int] | None  # by which it is recognized as orch's own
+
+
+def directory_for_files(job_folder: Path, directory: str) -> Path:
+    """Return the folder that takes the place of the workers' directory, for a job that was started in `directory`."""
+    return job_folder / FILES if is_package_cache(directory) else Path(directory)
+
+
+class Intake:
+    """The receiver of one host's `delivery`, which it reads from `source`, for the job with the folder `path`."""
+
+    def __init__(
+        self, job: JobFile, path: Path, delivery: Delivery, source: CheckpointStore, announce: Callable[[str], None]
+    ) -> None:
+        self._job, self._path, self._delivery, self._source, self._announce = job, path, delivery, source, announce
+        self._run = run_id(job.started_at)
+
+    def take(self) -> None:
+        """Copy what this host lacks. The files come last, because a resumed job can write them again.
+
+        Raises OSError or OrchError.
+        """
+        if taken := [name for name in self._delivery.checkpoints if self._take_checkpoint(name)]:
+            self._tidy(taken)
+        for index, file in enumerate(self._delivery.files):
+            self._take_file(f"{FILE}{index}", file)
+
+    def _take_checkpoint(self, name: str) -> bool:
+        spec, home, manifest = self._job.spec, self._path.parent, manifests.read(self._source, name)
+        folder, shared = local_copies.own_folder(spec, home), spec.checkpoint_url(str(home))
+        for place in {str(folder), *([] if scheme_of(shared) else [shared])}:
+            if manifests.exists(_open(place), name, listing=True, last=bool(manifest.get(manifests.LAST))):
+                return False
+        what = f"checkpoint {name}"
+        exports.mirror(self._source, name, _open(folder), self._progress(what, manifests.total_bytes(manifest)))
+        self._announce(f"{what} is copied from {self._delivery.host} to {folder}")
+        return True
+
+    def _tidy(self, taken: list[str]) -> None:
+        """Apply the job's retention rule, because each host that leaves the job delivers its last checkpoint."""
+        store = _open(local_copies.own_folder(self._job.spec, self._path.parent))
+        found = runs.read(store)
+        for run in (one for one in found.all if one.id == self._run):
+            rule = Rule(self._job.spec.keep_last, self._job.spec.keep_older, run.line[-1].metric)
+            for name in {*found.deletions(run, rule, store.free(), None).checkpoints} - {*taken}:
+                manifests.delete(store, name)
+        tensor_pool.Sweeper(store).sweep()
+
+    def _take_file(self, key: str, file: SavedFile) -> None:
+        inside = Path(file.relative or file.path.lstrip("/"))
+        if inside.is_absolute() or ".." in inside.parts:
+            raise MalformedMessage(f"{inside} is not a path inside a folder")
+        root = directory_for_files(self._path, self._job.directory) if file.relative else self._path / FILES
+        target, received = root / inside, self._received()
+        earlier = received.get(str(target))
+        if earlier is not None and (earlier.run, earlier.call) >= (self._run, file.call):
+            return
+        if _stamp(target if file.relative else Path(file.path)) == (file.size, file.modified_ns):
+            return  # both hosts share that folder
+        progress = self._progress(file.path, file.size)
+
+        def copy(output: IO[bytes]) -> None:
+            for start in range(0, file.size, PIECE):
+                progress(output.write(self._source.get(key, start, start + PIECE)))
+            if target.exists() and (earlier is None or earlier.stamp != _stamp(target)):
+                self._keep(target, self._path / REPLACED / self._run / inside)
+
+        target.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(target, copy)
+        received[str(target)] = _Received(self._run, file.call, _stamp(target))
+        write_atomically(self._path / RECEIVED, msgspec.json.encode(received))
+        self._announce(f"{inside} is copied from {self._delivery.host} to {target}")
+
+    def _keep(self, file: Path, kept: Path) -> None:
+        """Keep a file that is about to be replaced. The script could not see it, and might have spared it."""
+        while kept.exists():
+            kept = kept.with_name(f"{kept.name}~")
+        kept.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            os.link(file, kept)
+        except OSError:
+            with file.open("rb") as source:
+                write_atomically(kept, lambda output: shutil.copyfileobj(source, output))
+        self._announce(f"the earlier {file} is kept as {kept}")
+
+    def _received(self) -> dict[str, _Received]:
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            return msgspec.json.decode((self._path / RECEIVED).read_bytes(), type=dict[str, _Received])
+        return {}
+
+    def _progress(self, what: str, size: int) -> Callable[[int], None]:
+        done, due_at = 0, time.monotonic() + PROGRESS_S
+
+        def count(more: int) -> None:
+            nonlocal done, due_at
+            done += more
+            if time.monotonic() >= due_at:
+                due_at = time.monotonic() + PROGRESS_S
+                self._announce(f"copying {what} from {self._delivery.host}: {sized(done)} of {sized(size)}")
+
+        return count
+
+
+def _open(place: Path | str) -> CheckpointStore:
+    return plugins.installed().make_checkpoint_store(str(place))
+
+
+def _stamp(path: Path) -> tuple[int, int] | None:
+    """Return the size and the modification time of a file, or None if there is no such file."""
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_size, status.st_mtime_ns
+    return None

@@ -1,0 +1,136 @@
+"""The submitting host's server, which takes the results of a job's hosts, and lets workers read them back."""
+
+import asyncio
+import logging
+import math
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+
+from orch_core import plugins
+from orch_core.contracts import codec
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobFile
+from orch_core.network import links
+from orch_core.network.hosts import own_address
+from orch_runtime.checkpoints import local_copies
+from orch_runtime.cluster.results.intake import Intake
+from orch_runtime.local.priority import carry_data
+from orch_runtime.rpc.remote_store import Connection, RemoteStore, serve
+from orch_runtime.rpc.submit_host_store import READ, Delivery
+
+SILENCE_S = 120.0  # the longest wait for a host's next bytes, during which no other host can deliver
+ATTEMPTS = 3  # of one host, after which the end of the job no longer waits for it
+QUIET_S = 3.0  # after a delivery, the time for its host to exit
+
+logger = logging.getLogger(__name__)
+
+
+class ResultReceiver:
+    """The server for the job with the folder `path`. It has a thread of its own, and one for each connection."""
+
+    def __init__(self, job: JobFile, path: Path, announce: Callable[[str], None]) -> None:
+        self._job, self._path, self._announce = job, path, announce
+        self._turn = threading.Lock()  # hosts have checkpoints with the same keys, so one delivers at a time
+        self._current, self._delivered_at = "", -math.inf
+        self._failures = Counter[str]()  # by host
+        self.delivered: set[str] = set()  # the hosts whose results have arrived
+        self._stop: Callable[[], None] = lambda: None
+        self.address = ""  # ``host:port``, or "" while it does not listen
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a host is delivering its results, or has just done so. One that keeps failing does not count."""
+        host = self._current
+        return bool(host and self._failures[host] < ATTEMPTS) or time.monotonic() < self._delivered_at + QUIET_S
+
+    def listen(self, address: str, peers: Sequence[str]) -> None:
+        """Listen on ``host:port``, or on another port if that is taken or 0.
+
+        If this host no longer has that address, use the one from which it reaches the first of `peers`.
+        """
+        host, port = split(address)
+        for own, own_port in ((host, port), (host, 0), ("", 0)):
+            with suppress(OSError, ConfigurationError):
+                self._start(own or own_address(*split(peers[0])), own_port)
+                return
+        logger.warning("event=results-not-awaited address=%s", address)
+
+    def follow_host(self, peers: Sequence[str]) -> None:
+        """Listen on another address if this host has lost the present one, as a laptop does in another network."""
+        if self.address and not self.is_busy:
+            try:
+                links.listen(split(self.address)[0]).close()
+            except (OSError, ConfigurationError):
+                self.listen(self.address, peers)
+
+    def close(self) -> None:
+        """Stop accepting connections."""
+        self._stop()
+        self._stop = lambda: None
+
+    def _start(self, host: str, port: int) -> None:
+        listener, loop = links.listen(host, port), asyncio.new_event_loop()
+        self.close()
+        server, stopped = links.Server(listener, self._accept, _log_failure, self._job.token), asyncio.Event()
+
+        async def run() -> None:
+            server.start()
+            await stopped.wait()
+            await server.close()
+
+        def stop() -> None:
+            loop.call_soon_threadsafe(stopped.set)
+            thread.join()
+            loop.close()
+
+        thread = threading.Thread(target=lambda: loop.run_until_complete(run()), name="orch-results", daemon=True)
+        self.address, self._stop = joined(host, listener.getsockname()[1]), stop
+        thread.start()
+
+    async def _accept(self, sock: socket.socket) -> None:
+        threading.Thread(target=self._answer, args=(sock,), name="orch-results-of-host", daemon=True).start()
+
+    def _answer(self, sock: socket.socket) -> None:
+        carry_data()
+        try:
+            with closing(Connection(sock)) as connection:
+                if (first := connection.receive()) == READ:
+                    self._serve(connection)
+                else:
+                    self._take(codec.decode(Delivery, first), connection)
+        except (OSError, OrchError) as error:  # a reader simply closes its connection, and a sender tries again
+            logger.info("event=results-connection-ended why=%r", str(error))
+
+    def _serve(self, connection: Connection) -> None:
+        with self._turn:  # the checkpoint that a worker needs may be arriving
+            folder = local_copies.own_folder(self._job.spec, self._path.parent)
+        serve(plugins.installed().make_checkpoint_store(str(folder)), connection)
+
+    def _take(self, delivery: Delivery, connection: Connection) -> None:
+        connection.socket.settimeout(SILENCE_S)
+        source, why_not = RemoteStore(connection, delivery.host), ""
+        with self._turn:
+            self._current = delivery.host
+            try:
+                Intake(self._job, self._path, delivery, source, self._announce).take()
+                self._delivered_at = time.monotonic()
+                self.delivered.add(delivery.host)
+            except (OSError, OrchError, KeyError) as error:
+                why_not = str(error) or type(error).__name__
+                self._failures[delivery.host] += 1
+                if self._failures[delivery.host] <= ATTEMPTS:
+                    self._announce(f"the results of {delivery.host} could not be copied to this host: {why_not}")
+            finally:
+                self._current = ""
+        with suppress(ValueError):  # the connection has failed, and is closed
+            source.finish(why_not)
+
+
+def _log_failure(error: BaseException) -> None:
+    logger.warning("event=results-connection-failed why=%r", str(error))

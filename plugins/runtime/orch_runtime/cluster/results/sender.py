@@ -1,0 +1,136 @@
+"""A launched agent's side of the transfer of results: it offers them until the submitting host has taken them."""
+
+import logging
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_before_delay, wait_fixed
+
+from orch_core import plugins
+from orch_core.contracts import codec
+from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
+from orch_core.contracts.job import JobFile
+from orch_runtime.checkpoints import local_copies, manifests, runs
+from orch_runtime.checkpoints.combined_store import CombinedStore
+from orch_runtime.cluster.output.status_lines import Holding
+from orch_runtime.local import saved_files
+from orch_runtime.local.priority import carry_data
+from orch_runtime.local.saved_files import SavedFile
+from orch_runtime.local.temporary_places import hosts_vanish, lasts_on_hosts
+from orch_runtime.protocol.checkpoint.names import run_id
+from orch_runtime.rpc.remote_store import Connection, ReadOnlyStore, serve
+from orch_runtime.rpc.submit_host_store import FILE, VARIABLE, Delivery
+
+KEPT_S = 24 * 3600.0  # how long a host that has the only copy of a result waits for the submitting host
+AGAIN_S = 2.0
+PLACES_SHOWN = 4
+
+logger = logging.getLogger(__name__)
+
+
+class ResultSender:
+    """The sender of the results that the agent `host`, whose folder is `path`, would take with it when it exits.
+
+    `announce` prints a message in the output that the launcher collects.
+    """
+
+    def __init__(self, job: JobFile, path: Path, host: str, announce: Callable[[str], None]) -> None:
+        self._job, self._path, self._host, self._announce = job, path, host, announce
+        self.address = os.environ.get(VARIABLE, "")  # changes if the submitting host moves
+        self._thread: threading.Thread | None = None
+
+    def start(self, *, ran_end: bool = False) -> None:
+        """Begin to send in the background, unless that has been done. No worker may run on this host any more.
+
+        `ran_end` is true if this host's main worker has completed the script.
+        """
+        if self.address and self._thread is None:
+            self._thread = threading.Thread(target=self._run, args=(ran_end,), name="orch-results", daemon=True)
+            self._thread.start()
+
+    def finish(self) -> None:
+        """Wait until the results have arrived, or until their time is up."""
+        self.start()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self, ran_end: bool) -> None:
+        carry_data()
+        try:
+            self._deliver(ran_end)
+        except Exception as error:  # the submitting host reports what it lacks
+            logger.exception("event=results-not-sent")
+            self._announce(f"the results on {self._host} have not reached the submitting host: {error}")
+
+    def _deliver(self, ran_end: bool) -> None:
+        spec, files = self._job.spec, self._files()
+        stores = {place: plugins.installed().make_checkpoint_store(place) for place in self._places()}
+        held = {place: _results_in(store, run_id(self._job.started_at)) for place, store in stores.items()}
+        names = sorted({name for found in held.values() for name in found}, key=manifests.age_of, reverse=True)
+        at_risk = [place for place, found in held.items() if found and not lasts_on_hosts(spec, place)]
+        if at_risk := [*at_risk, *(one.path for one in files)]:
+            self._announce(Holding(False, tuple(at_risk[:PLACES_SHOWN]), bool(files), ran_end).message())
+        if names or files:
+            Retrying(
+                retry=retry_if_exception_type(OSError),
+                wait=wait_fixed(AGAIN_S),
+                stop=stop_before_delay(KEPT_S if at_risk else 0.0),
+                before_sleep=self._report_wait,
+                reraise=True,
+            )(self._send, [*stores.values()], names)
+        if hosts_vanish(spec):
+            self._announce(Holding(True).message())
+
+    def _files(self) -> list[SavedFile]:
+        found = saved_files.found(self._path, Path.cwd())
+        return [file for file in found if not lasts_on_hosts(self._job.spec, file.path)]
+
+    def _places(self) -> Iterator[str]:
+        """Yield the folders of this host whose checkpoints the submitting host should have."""
+        spec, home = self._job.spec, self._path.parent
+        if local_copies.existing(spec, home) is not None:
+            yield str(local_copies.folder_of(spec, home))
+        if spec.checkpoint and not scheme_of(url := spec.checkpoint_url(str(home))) and not lasts_on_hosts(spec, url):
+            yield url
+
+    def _send(self, stores: Sequence[CheckpointStore], names: Sequence[str]) -> None:
+        offered = _Files(files := self._files())  # a worker of another host may have replaced one in a shared folder
+        with closing(Connection.dial(self.address, self._job.token)) as connection:
+            connection.send(codec.encode(Delivery(self._host, tuple(names), tuple(files))))
+            if error := serve(CombinedStore([offered, *stores], offered), connection):
+                raise OSError(error)
+
+    def _report_wait(self, state: RetryCallState) -> None:
+        if state.attempt_number == 1 and state.outcome is not None:
+            self._announce(
+                f"{self._host} cannot send its results to the submitting host ({state.outcome.exception()}), and keeps "
+                f"trying for {KEPT_S / 3600:.0f} hours"
+            )
+
+
+class _Files(ReadOnlyStore):
+    """The files of ``run.save``, under the keys that a `Delivery` gives them."""
+
+    def __init__(self, files: Sequence[SavedFile]) -> None:
+        self._files = {f"{FILE}{index}": file for index, file in enumerate(files)}
+
+    def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
+        offered = self._files[key]
+        with open(offered.path, "rb") as file:
+            file.seek(start)
+            data, status = file.read(-1 if stop is None else stop - start), os.fstat(file.fileno())
+        if (status.st_size, status.st_mtime_ns) != (offered.size, offered.modified_ns):
+            raise OSError(f"{offered.path} has changed since it was offered")
+        return data
+
+    def list(self, prefix: str) -> Iterator[str]:
+        return iter(())
+
+
+def _results_in(store: CheckpointStore, run: str) -> set[str]:
+    """Return the last and the best checkpoint of `run` in a store, and the one from which the job would resume."""
+    found = next((one for one in runs.read(store).all if one.id == run and one.own), None)
+    return set() if found is None else {found.own[-1].name, *found.names[-1:], *filter(None, [found.best])}

@@ -1,0 +1,143 @@
+"""The rule for the end of a job: with checkpoints, exit code 0 means that the final state outlives the job.
+
+Every process that reports how a job has ended applies :func:`judge` to its summary. The evidence is a complete
+checkpoint of the last step. The process looks for one in the folders that it can read, and otherwise relies on the
+report of a process that has seen one. It asks a bucket only if there is no other evidence, because that may take long.
+"""
+
+import logging
+import shlex
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from enum import Enum, auto
+from pathlib import Path
+
+from orch_core import plugins
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.summary import Summary
+from orch_runtime.checkpoints import doubts, local_copies, manifests
+from orch_runtime.local.temporary_places import hosts_vanish, lasts_on_hosts
+from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.checkpoint.names import run_id
+
+LOOK_S = 20.0  # the longest wait for one store
+
+logger = logging.getLogger(__name__)
+
+
+class Role(Enum):
+    """How much of a job's result a process can know."""
+
+    OWNER = auto()  # the job's only agent, or the submitting host: without evidence, the result is missing
+    PART = auto()  # started by hand beside others: the result is missing only if a worker has reported that
+    LAUNCHED = auto()  # it only passes its evidence on to the submitting host
+
+
+def judge(summary: Summary, job: JobFile, home: Path, role: Role, *, has_failed_to_save: bool = False) -> Summary:
+    """Return the summary with the place of the final checkpoint, or as that of a failed job if there is none.
+
+    Args:
+        summary: Its `final_checkpoint` is what other processes have reported, if anything.
+        job: The job's description on this host.
+        home: The folder that contains the folders of all jobs on this host.
+        role: The role of this process.
+        has_failed_to_save: Whether a worker has reported that the newest checkpoint could not be written.
+    """
+    spec = job.spec
+    if not spec.checkpoint or traits_of(spec.mode).script_saves or summary.left or summary.steps <= summary.resumed_at:
+        return summary
+    place = next(filter(None, _evidence(summary, job, home, role)), "")
+    summary = replace(summary, final_checkpoint=place)
+    if role is Role.LAUNCHED:
+        return summary
+    if place:
+        return replace(summary, warnings=(*summary.warnings, *_warnings(place, job)))
+    if role is Role.PART and not has_failed_to_save:
+        return summary
+    return failed(summary, _why_missing(summary, job, home))
+
+
+def failed(summary: Summary, message: str) -> Summary:
+    """Return the summary as that of a job whose result is missing, unless its exit code is not 0 anyway."""
+    if summary.status not in (JobStatus.FINISHED, JobStatus.STOPPED):
+        return summary
+    failure = Failure(WorkerId("agent"), "checkpoint", message, step=GlobalStep(summary.steps), at=time.time())
+    return replace(summary, status=JobStatus.FAILED, failure=failure)
+
+
+def upload_command(place: str, job: JobFile) -> str:
+    """Return the command that puts the local copy at `place` into the job's store, or "" if there is none here."""
+    if not has_store(job):
+        return ""
+    return shlex.join(["orch", "checkpoint", "copy", "--job", job.job, job.spec.checkpoint, Path(place).name])
+
+
+def has_store(job: JobFile) -> bool:
+    """Return False if the job's store is a folder that only the hosts of `--on` have, and otherwise True."""
+    return not job.on or bool(scheme_of(job.spec.checkpoint)) or any(Path(job.spec.checkpoint_url("")).glob("*"))
+
+
+def _evidence(summary: Summary, job: JobFile, home: Path, role: Role) -> Iterator[str]:
+    """Yield the path or URL of the final checkpoint, or "", from one source after the other."""
+    spec, url = job.spec, job.spec.checkpoint_url(str(home))
+    reported = summary.final_checkpoint if lasts_on_hosts(spec, summary.final_checkpoint) else ""
+    if not scheme_of(url):
+        yield _look(url, summary, job)
+    copies = local_copies.folder_of(spec, home)
+    if local_copies.existing(spec, home) is not None and (copy := _look(str(copies), summary, job)):
+        if scheme_of(reported):  # either the copy is no longer needed, or the report is of an earlier save
+            yield _look(url, summary, job)
+        yield copy
+    if scheme_of(url) or role is not Role.OWNER or spec.cluster is not None:  # otherwise the look has shown everything
+        yield reported
+    if scheme_of(url) and summary.status in (JobStatus.FINISHED, JobStatus.STOPPED):
+        yield _look(url, summary, job)
+
+
+def _look(url: str, summary: Summary, job: JobFile) -> str:
+    """Return the place of a usable checkpoint of the job's last step in the store at `url`, or ""."""
+    found = [""]
+
+    def look() -> None:
+        try:
+            store = plugins.installed().make_checkpoint_store(url)
+            keys = [*store.list(f"{run_id(job.started_at)}-")]
+            for name in sorted({*manifests.whole(keys)} - doubts.among(manifests.whole(keys), keys)):
+                # The script's code after its last step may have changed the state since an earlier save of that step.
+                is_last = summary.status is JobStatus.FINISHED
+                # Without a leader, the workers of a stopped job may have come further than anyone has heard.
+                if (manifests.step_of(name) or 0) >= summary.steps and manifests.exists(store, name, last=is_last):
+                    found.append(f"{url}/{name}")
+        except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
+            logger.warning("event=final-checkpoint-unknown store=%s why=%r", url, str(error))
+
+    thread = threading.Thread(target=look, name="orch-finds-checkpoint", daemon=True)  # the store may hang
+    thread.start()
+    thread.join(LOOK_S)
+    return found[-1]
+
+
+def _warnings(place: str, job: JobFile) -> Iterator[str]:
+    if not local_copies.is_copy(place) or not lasts_on_hosts(job.spec, job.spec.checkpoint):
+        return  # the job has said at its start that this host would get the checkpoint
+    where = f"{Path(place).parent}{'' if Path(place).exists() else ' on a host of the job'}"
+    upload = upload_command(place, job)
+    remedy = f"upload it from there with: {upload}" if upload else "a resume finds it there"
+    yield f"{job.spec.checkpoint} has failed to take the final checkpoint, so it is only in {where}; {remedy}"
+
+
+def _why_missing(summary: Summary, job: JobFile, home: Path) -> str:
+    spec, how = job.spec, "finished" if summary.status is JobStatus.FINISHED else "stopped"
+    if hosts_vanish(spec) and not scheme_of(spec.checkpoint):
+        what = "has not reached this host"
+    else:
+        what = f"could not be saved in {spec.checkpoint_url(str(home))}"
+    return (
+        f"the job has {how}, but its state after step {summary.steps} {what}: correct the cause that `orch history` "
+        "shows, and resume the job to repeat the unsaved steps"
+    )

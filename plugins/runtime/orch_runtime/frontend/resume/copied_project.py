@@ -1,0 +1,29 @@
+"""The check that keeps a copy of a project from resuming in the checkpoint store of the original."""
+
+import shlex
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder
+from orch_runtime.agent.moved_project import DEFAULT_HOME
+
+
+def refuse_shared_store(path: Path, spec: JobSpec) -> None:
+    """Raise ConfigurationError if the job folder `path` is a copy, and its original has the store that `spec` names.
+
+    A resumed job deletes the checkpoints that it supersedes, and the original would resume from the copy's.
+    """
+    try:
+        original = Path(folder.read_description(path).directory, DEFAULT_HOME, path.name)
+        if not spec.shares_place or original.samefile(path):
+            return
+        theirs = folder.read_description(original).spec.checkpoint
+    except (ConfigurationError, OSError):  # the project has moved, or this host has never run the job
+        return
+    if theirs.rstrip("/") == spec.checkpoint.rstrip("/"):
+        job = shlex.quote(path.name)
+        raise ConfigurationError(
+            f"job {path.name} is a copy of {original}, whose checkpoints in {theirs} it would delete: run "
+            f"`orch checkpoint copy --job {job} PLACE` and resume with `--checkpoint PLACE`, or remove the original"
+        )

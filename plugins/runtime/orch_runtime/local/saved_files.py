@@ -1,0 +1,72 @@
+"""The records of ``run.save`` in a job's folder: for each file, its path and the newest call that has written it.
+
+The record of a call also serves as the file's lock: see :mod:`orch_runtime.worker.checkpoint.save_once`.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.filesystem import is_full, write_atomically
+
+FOLDER = "saves"
+PATH = ".path"  # the suffix of the file that names the saved one
+
+Call = tuple[int, int, int]  # the generation, the step, and the ordinal within the step
+NEVER: Call = (0, -2, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class SavedFile:
+    """A file that ``run.save`` has written on one host."""
+
+    path: str  # absolute
+    relative: str  # to the workers' directory, or "" if the file is outside of it
+    call: Call
+    size: int
+    modified_ns: int
+
+
+def record_of(job_folder: Path, target: Path) -> Path:
+    """Return the path of the record for the file `target`, and note that file's path beside it. Raises OSError."""
+    record = job_folder / FOLDER / hashlib.sha256(os.fsencode(target)).hexdigest()[:32]
+    record.parent.mkdir(exist_ok=True)
+    if not (named := record.with_suffix(PATH)).exists():
+        write_atomically(named, os.fsencode(target))
+    return record
+
+
+def last(record: int) -> tuple[Call, str]:
+    """Read the call of the newest save and this host's mark for temporary files from an open record.
+
+    A record that was truncated by a kill counts as no save.
+    """
+    try:
+        step, ordinal, *rest = json.loads(os.pread(record, 100, 0))  # earlier releases wrote fewer values
+        return (int(rest[1]) if rest[1:] else 0, int(step), int(ordinal)), "".join(rest[:1])
+    except (ValueError, TypeError):
+        return NEVER, ""
+
+
+def note(record: int, call: Call, mark: str) -> None:
+    """Write the values that :func:`last` returns, unless the disk is full."""
+    generation, step, ordinal = call
+    try:
+        os.pwrite(record, json.dumps([step, ordinal, mark, generation]).encode().ljust(64), 0)
+    except OSError as error:
+        if not is_full(error):
+            raise
+
+
+def found(job_folder: Path, directory: Path) -> Iterator[SavedFile]:
+    """Yield the files that workers with the working directory `directory` have saved, and that still exist."""
+    for named in sorted((job_folder / FOLDER).glob(f"*{PATH}")):
+        with suppress(FileNotFoundError), named.with_suffix("").open("rb") as record:
+            path, (call, _) = Path(os.fsdecode(named.read_bytes())), last(record.fileno())
+            relative, status = str(path.relative_to(directory)) if path.is_relative_to(directory) else "", path.stat()
+            if call != NEVER:
+                yield SavedFile(str(path), relative, call, status.st_size, status.st_mtime_ns)

@@ -1,0 +1,25 @@
+"""The test whether a path outlives the job that writes to it."""
+
+from pathlib import Path
+
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.job import JobSpec
+
+RAY_PACKAGES = "/runtime_resources/working_dir_files/"
+
+
+def is_package_cache(path: Path | str) -> bool:
+    """Return whether `path` is in the copy of a project that `ray job submit --working-dir` makes, and Ray deletes."""
+    return RAY_PACKAGES in str(path)
+
+
+def hosts_vanish(spec: JobSpec) -> bool:
+    """Return whether the launcher removes the workers' hosts with their disks when the job ends."""
+    return spec.cluster is not None and spec.cluster.lasting_folders is not None
+
+
+def lasts_on_hosts(spec: JobSpec, place: str) -> bool:
+    """Return whether a URL, or an absolute path on a worker's host, outlives the job."""
+    if spec.cluster is None or spec.cluster.lasting_folders is None or scheme_of(place):
+        return True
+    return any(map(Path(place).is_relative_to, spec.cluster.lasting_folders))

@@ -1,0 +1,65 @@
+"""The places apart from a job's store in which a worker may find a checkpoint, or may put its last one."""
+
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
+from orch_core.contracts.job import NEWEST, JobSpec
+from orch_runtime.checkpoints import local_copies, manifests
+from orch_runtime.checkpoints.combined_store import CombinedStore
+from orch_runtime.local.temporary_places import hosts_vanish
+from orch_runtime.rpc.submit_host_store import SubmitHostStore
+
+VARIABLES = {"s3": "AWS_*", "gs": "GOOGLE_*", "az": "AZURE_*"}  # that hold the credentials of each kind of bucket
+
+
+@dataclass(frozen=True, slots=True)
+class OtherPlaces:
+    """A job's folder on this host, and the submitting host of `orch run --on`. By default there is neither."""
+
+    spec: JobSpec | None = None
+    home: Path | None = None  # contains the folders of all jobs on this host
+    submit_host: SubmitHostStore | None = None
+
+    @classmethod
+    def of(cls, spec: JobSpec, home: Path | None, address: str, token: str) -> "OtherPlaces":
+        """Return the places of a job. `address` is where the submitting host serves checkpoints, or ""."""
+        may_have_some = address and (spec.shares_place or hosts_vanish(spec))
+        return cls(spec, home, SubmitHostStore(address, token) if may_have_some else None)
+
+    @property
+    def folder_of_copies(self) -> Path | None:
+        """The folder for a local copy, or None if the job's store is in the job's folder anyway."""
+        if self.spec is None or self.home is None or not self.spec.shares_place:
+            return None
+        return local_copies.folder_of(self.spec, self.home)
+
+    def around(self, store: CheckpointStore, wanted: str) -> CheckpointStore:
+        """Return a view of the job's `store` and of these places, for a worker that needs the checkpoint `wanted`.
+
+        One that cannot be listed is passed over if another one has that checkpoint. The submitting host may be asleep
+        or lost, so it is also passed over unless the job is being resumed.
+        """
+        copies = None if self.spec is None or self.home is None else local_copies.existing(self.spec, self.home)
+        if copies is None and self.submit_host is None:
+            return store
+
+        def on_error(failed: CheckpointStore, error: Exception, keys: Sequence[str]) -> None:
+            if wanted not in manifests.whole(keys) and (failed is not self.submit_host or wanted == NEWEST):
+                raise error
+
+        return CombinedStore([one for one in (copies, store, self.submit_host) if one is not None], store, on_error)
+
+    def explain_refusal(self, why: str) -> str:
+        """Return the message for a job that ends at its start, because the store refuses this host for reason `why`."""
+        text, spec = f"{socket.gethostname()} cannot write checkpoints: {why}", self.spec
+        backend = "" if spec is None or spec.cluster is None else spec.cluster.backend
+        if spec is None or backend in ("", "slurm") or scheme_of(spec.checkpoint) not in VARIABLES:
+            return text  # the workers have the variables of the user's shell, or need none
+        pattern = VARIABLES[scheme_of(spec.checkpoint)]
+        return f"{text}. If only your shell has the variables, send them with --on-opt 'env={pattern}'"
+
+
+NOWHERE = OtherPlaces()

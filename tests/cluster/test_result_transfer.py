@@ -1,0 +1,218 @@
+"""The transfer of results to the submitting host over loopback, and the decisions about the hosts that have them."""
+
+import os
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from orch_checkpoint_local.store import LocalStore
+from orch_core.contracts import codec
+from orch_core.contracts.errors import Unreachable
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import NEWEST, ClusterSpec, JobFile, JobSpec, JobStatus
+from orch_core.contracts.launch import AgentState
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.output.status_lines import Holding
+from orch_runtime.cluster.results import host_release, sender
+from orch_runtime.cluster.results.receiver import ResultReceiver
+from orch_runtime.cluster.results.sender import ResultSender
+from orch_runtime.frontend.output.final_state import Role, judge
+from orch_runtime.local.saved_files import SavedFile
+from orch_runtime.protocol.job_summary import summarize
+from orch_runtime.rpc.remote_store import Connection, serve
+from orch_runtime.rpc.submit_host_store import Delivery, SubmitHostStore
+from orch_runtime.worker.checkpoint.other_places import OtherPlaces
+from orch_runtime.worker.checkpoint.save_once import FileSaver
+from orch_testing.checkpoint import write_empty
+from orch_testing.polling import wait_until
+
+STARTED_AT, TOKEN = 1000, "0123456789abcdef" * 2
+SPEC = JobSpec(
+    JobName("job"),
+    checkpoint="checkpoints",
+    keep_last=2,
+    keep_older=0,
+    cluster=ClusterSpec("pods", lasting_folders=("/volume",)),
+)
+
+
+class Lab:
+    """A submitting host and the hosts of its job, each with a folder of its own."""
+
+    def __init__(self, root, monkeypatch):
+        self.root, self.monkeypatch, self.said = root, monkeypatch, []
+        self.job = JobFile(SPEC.name, 0, (), TOKEN, SPEC, STARTED_AT, directory=str(root / "project"))
+        self.folder = root / "project" / ".orch" / "job"
+        (self.folder / "agents").mkdir(parents=True)
+        self.store, self.outputs = (
+            LocalStore(self.folder / "checkpoints"),
+            RemoteLogs(self.folder / "agents", None, STARTED_AT),
+        )
+        self.receiver = ResultReceiver(self.job, self.folder, self.said.append)
+        self.receiver.listen("127.0.0.1:0", ())
+
+    def host(self, name):
+        """Enter a host's directory, and return its checkpoint store and its writer for `run.save`."""
+        (folder := self.root / name / ".orch" / f"job@{name}").mkdir(parents=True, exist_ok=True)
+        self.monkeypatch.chdir(self.root / name)
+        return LocalStore(folder.with_name("job") / "checkpoints"), FileSaver(folder)
+
+    def print(self, name, text):
+        with (self.folder / "agents" / f"{name}.out").open("a") as output:
+            output.write(f"orch: {text}\n")
+
+    def sender(self, name):
+        found = ResultSender(
+            self.job, self.root / name / ".orch" / f"job@{name}", name, lambda text: self.print(name, text)
+        )
+        found.address = self.receiver.address
+        return found
+
+    def release(self, agents):
+        launcher = SimpleNamespace(agents=agents, collect=lambda: None)
+        return host_release.await_hosts(launcher, self.outputs, self.receiver, None, 0.05)
+
+    def summary(self, status=JobStatus.FINISHED, **fields):
+        return replace(summarize(SPEC, None, None, status, STARTED_AT, STARTED_AT), steps=60, **fields)
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    monkeypatch.setattr(sender, "AGAIN_S", 0.01)
+    monkeypatch.setattr(host_release, "POLL_S", 0.01)
+    monkeypatch.setattr(host_release, "RESULTS_WAIT_S", 0.05)
+    with closing((found := Lab(tmp_path, monkeypatch)).receiver):
+        yield found
+
+
+def test_hosts_that_leave_one_after_the_other_do_not_fill_the_disk(lab):
+    for number in range(1, 6):
+        write_empty(lab.host(f"h{number}")[0], STARTED_AT, 10 * number)
+        lab.sender(f"h{number}").finish()
+    assert [manifests.step_of(name) for name in manifests.found(lab.store)] == [40, 50]
+
+
+def test_a_late_host_does_not_replace_a_file_with_an_older_one(lab):
+    for name, step in (("new", 9), ("old", 3)):
+        lab.host(name)[1].save("best.pt", step, step)
+        lab.sender(name).finish()
+    assert torch.load(lab.root / "project" / "best.pt") == 9
+
+
+def test_only_a_file_that_orch_has_not_delivered_is_kept_when_it_is_replaced(lab):
+    target = lab.root / "project" / "model.pt"
+    for step, text in ((1, "the user's"), (2, None), (3, "edited since")):
+        if text:
+            target.write_text(text)
+        lab.host(f"h{step}")[1].save("model.pt", step, step)
+        lab.sender(f"h{step}").finish()
+    assert torch.load(target) == 3
+    assert [one.read_text() for one in sorted(lab.folder.glob("replaced/*/*"))] == ["the user's", "edited since"]
+
+
+def test_a_file_outside_the_workers_directory_goes_to_the_jobs_folder(lab):
+    (source := lab.root / "source").write_text("weights")
+    file = SavedFile(str(source), "", (0, 1, 0), 7, source.stat().st_mtime_ns)
+    with closing(Connection.dial(lab.receiver.address, TOKEN)) as connection:
+        connection.send(codec.encode(Delivery("h", (), (replace(file, path="/on/the/host.pt"),))))
+        assert serve(sender._Files([file]), connection) == ""
+    assert (lab.folder / "files/on/the/host.pt").read_text() == "weights"
+
+
+@pytest.mark.parametrize("fault", ["leaves the folder", "has changed"])
+def test_a_file_that_must_not_be_taken_leaves_the_project_as_it_is(lab, fault):
+    (source := lab.root / "source").write_text("longer than offered")
+    relative = "../source.pt" if fault == "leaves the folder" else "model.pt"
+    file = SavedFile(str(source), relative, (0, 1, 0), 6, source.stat().st_mtime_ns)
+    with closing(Connection.dial(lab.receiver.address, TOKEN)) as connection:
+        connection.send(codec.encode(Delivery("h", (), (file,))))
+        assert serve(sender._Files([file]), connection)
+    assert not [*lab.root.glob("**/*.pt")]
+
+
+def test_a_host_waits_for_a_submitting_host_that_returns(lab):
+    lab.host("h")[1].save("model.pt", 1, 1)
+    lab.receiver.close()
+    (waiting := lab.sender("h")).start(ran_end=True)
+    output = lab.folder / "agents" / "h.out"
+    wait_until(lambda: output.exists() and "keeps trying" in output.read_text(), "a failed attempt", timeout_s=30)
+    undelivered = lab.release(lambda: {"h": AgentState.RUNNING})
+    assert undelivered.holders == ["h"]
+    assert str(lab.root / "h" / "model.pt") in undelivered.added_to(lab.summary()).failure.message
+    lab.receiver.listen(lab.receiver.address, ())
+    waiting.finish()
+    assert lab.release(dict).added_to(lab.summary()) == lab.summary()
+    assert torch.load(lab.root / "project" / "model.pt") == 1
+
+
+def test_a_backend_that_does_not_answer_is_no_reason_to_remove_a_host(lab):
+    def fail():
+        raise OSError("no answer")
+
+    lab.print("h", Holding(False, ("/orch/checkpoints",)).message())
+    lab.outputs.read()
+    assert lab.release(fail).holders == ["h"]
+
+
+def test_a_host_that_keeps_failing_does_not_delay_the_end_for_good(lab):
+    lab.host("h")[1].save("model.pt", 1, 1)
+    (target := lab.root / "project" / "model.pt").mkdir()
+    (waiting := lab.sender("h")).start()
+    wait_until(lambda: any("could not be copied" in line for line in lab.said), "a failed attempt", timeout_s=30)
+    assert lab.release(lambda: {"h": AgentState.RUNNING}).holders == ["h"]
+    target.rmdir()
+    waiting.finish()
+
+
+@pytest.mark.parametrize(("ran_end", "status"), [(True, JobStatus.FAILED), (False, JobStatus.FINISHED)])
+def test_files_that_have_vanished_with_their_host_are_never_passed_over(lab, ran_end, status):
+    lab.print("h", Holding(False, ("/orch/my model.pt",), has_files=True, ran_end=ran_end).message())
+    summary = lab.release(dict).added_to(lab.summary())
+    assert summary.status is status
+    assert "/orch/my model.pt" in (summary.failure.message if ran_end else summary.warnings[0])
+
+
+@pytest.mark.parametrize(
+    ("reported", "status"),
+    [("/volume/job/NAME", JobStatus.FINISHED), ("/orch/job/NAME", JobStatus.FAILED), ("", JobStatus.FAILED)],
+)
+def test_a_checkpoint_on_a_host_counts_only_if_it_is_on_a_volume(lab, reported, status):
+    assert judge(lab.summary(final_checkpoint=reported), lab.job, lab.folder.parent, Role.OWNER).status is status
+
+
+def test_a_stop_may_save_more_steps_than_were_heard_but_an_end_needs_its_last_save(lab):
+    def status(how):
+        return judge(lab.summary(how), lab.job, lab.folder.parent, Role.OWNER).status
+
+    write_empty(lab.store, STARTED_AT, 59)
+    write_empty(lab.store, STARTED_AT - 1, 60)
+    assert (status(JobStatus.STOPPED), status(JobStatus.INTERRUPTED)) == (JobStatus.FAILED, JobStatus.INTERRUPTED)
+    write_empty(lab.store, STARTED_AT, 61)
+    assert (status(JobStatus.STOPPED), status(JobStatus.FINISHED)) == (JobStatus.STOPPED, JobStatus.FAILED)
+
+
+@pytest.mark.parametrize(("has_failed", "status"), [(True, JobStatus.FAILED), (False, JobStatus.FINISHED)])
+def test_a_process_that_sees_no_store_fails_only_after_a_report(lab, has_failed, status):
+    assert judge(lab.summary(), lab.job, lab.root, Role.PART, has_failed_to_save=has_failed).status is status
+
+
+def test_only_a_resume_depends_on_the_submitting_host(lab):
+    delivered, own = write_empty(lab.store, STARTED_AT, 10), write_empty(store := lab.host("h")[0], STARTED_AT, 20)
+    with closing(SubmitHostStore(lab.receiver.address, TOKEN)) as remote:
+        places = OtherPlaces(SPEC, Path(os.getcwd(), ".orch"), remote)
+        assert manifests.found(places.around(store, NEWEST)) == [delivered, own]
+        lab.receiver.close()
+        assert manifests.found(places.around(store, delivered)) == [own]
+        with pytest.raises(Unreachable, match="orch attach"):
+            manifests.found(places.around(store, NEWEST))
+
+
+def test_another_job_gets_nothing(lab):
+    write_empty(lab.store, STARTED_AT, 10)
+    with closing(SubmitHostStore(lab.receiver.address, TOKEN[::-1])) as remote, pytest.raises(Unreachable):
+        manifests.found(remote)

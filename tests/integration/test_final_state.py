@@ -1,0 +1,74 @@
+"""A job exits with 0 only if its final state is saved, and keeps a copy in its folder if its store fails."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from orch_testing.live import LiveJob
+from tests.support.tiers import thorough_except
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "loses_its_store.py"
+CASES = {
+    "divided optimizer": (["--sync", "paramserver"], {}),
+    "frozen weights change after a stop": ([], {"STOP_AT": "5"}),
+    "several processes": (["--procs-per-worker", "2"], {"SHARDED": "1"}),
+    "several processes after a stop": (["--procs-per-worker", "2"], {"SHARDED": "1", "STOP_AT": "5"}),
+    "state of shards": (["--sync", "topk"], {}),
+}
+
+pytestmark = pytest.mark.live
+
+
+def job_in(folder, *options, **env):
+    options = ["--checkpoint", str(folder / "store"), "--grace", "4", "--coordinators", "1", *options]
+    return LiveJob(folder, SCRIPT, str(folder / "store"), workers=2, shards=2, options=options, env=env)
+
+
+def repair(folder):
+    (folder / "store").unlink()
+    (folder / "away").rename(folder / "store")
+    (folder / "repaired").touch()
+
+
+@pytest.mark.proves("final state")
+@pytest.mark.parametrize(
+    "case", thorough_except(CASES, ["divided optimizer", "frozen weights change after a stop", "several processes"])
+)
+def test_the_copy_in_the_jobs_folder_is_the_state_that_a_working_store_gets(tmp_path, case):
+    options, env = CASES[case]
+    (healthy := tmp_path / "healthy").mkdir()
+    (healthy / "repaired").touch()
+    with job_in(healthy, *options, **env) as job:
+        assert job.finish().summary["warnings"] == []
+        job.orch("checkpoint", "export", str(healthy / "model.safetensors"))
+    with job_in(tmp_path, *options, **env) as job:
+        ended = job.finish()
+        assert ended.code == 0, ended.output[-3000:]
+        job.orch("checkpoint", "export", str(tmp_path / "model.safetensors"))
+        exported, wanted = (load_file(folder / "model.safetensors") for folder in (tmp_path, healthy))
+        torch.testing.assert_close(exported, wanted, rtol=0, atol=0)
+        assert exported["0.weight"].any()
+        repair(tmp_path)
+        [warning] = ended.summary["warnings"]
+        upload = shlex.split(warning.partition("with: orch ")[2])
+        job.orch(*upload)
+        [*_, final] = json.loads(job.orch("checkpoint", "ls", "--json", "--checkpoint", str(tmp_path / "store")))
+        assert final["step"] == ended.summary["steps"]
+        assert not [*tmp_path.glob("**/unsent/*/*/manifest.json")]
+
+
+def test_a_job_without_any_copy_fails_and_a_resume_saves_its_result(tmp_path):
+    with job_in(tmp_path, "--checkpoint-every", "3", BLOCKS_COPY="1") as job:
+        ended = job.finish()
+        assert (ended.code, ended.summary["status"], ended.summary["failure"]["kind"]) == (1, "failed", "checkpoint")
+        assert "its state after step 8 could not be saved" in " ".join(ended.output.split())
+        assert "could not be saved" in job.orch("history")
+    repair(tmp_path)
+    with job_in(tmp_path, "--resume") as job:
+        resumed = job.finish()
+    assert (resumed.code, resumed.summary["weights_sha256"]) == (0, ended.summary["weights_sha256"])
+    assert Path(resumed.summary["final_checkpoint"], "manifest.json").exists()
