@@ -21,6 +21,7 @@ from orch_runtime.cluster.output.status_lines import Holding
 from orch_runtime.cluster.results import host_release, sender
 from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.cluster.results.sender import ResultSender
+from orch_runtime.frontend.output.end_event import describe_end
 from orch_runtime.frontend.output.final_state import Role, judge
 from orch_runtime.local.saved_files import SavedFile
 from orch_runtime.protocol.job_summary import summarize
@@ -216,3 +217,11 @@ def test_another_job_gets_nothing(lab):
     write_empty(lab.store, STARTED_AT, 10)
     with closing(SubmitHostStore(lab.receiver.address, TOKEN[::-1])) as remote, pytest.raises(Unreachable):
         manifests.found(remote)
+
+
+def test_a_notification_from_a_host_says_that_the_results_have_not_arrived_yet(lab):
+    job = replace(lab.job, again=("agent",))
+    assert "run orch attach" in describe_end(lab.root, job, lab.summary()).summary.warnings[0]
+    job = replace(job, spec=replace(SPEC, cluster=ClusterSpec("ssh")))
+    assert describe_end(lab.root, job, lab.summary()).summary.warnings == ("no checkpoint of step 60 is known",)
+    assert describe_end(lab.root, job, lab.summary(final_checkpoint="/job/NAME")).summary.warnings == ()

@@ -209,3 +209,26 @@ def test_the_state_outlives_the_hosts_after_a_stop_a_preemption_a_failure_and_th
     subprocess.run([sys.executable, site.project / "train.py", site.signals], cwd=alone, env=plain, check=True)
     assert step == STEPS
     torch.testing.assert_close(torch.load(alone / "model.pt"), weights, rtol=0, atol=0)
+
+
+@pytest.mark.thorough
+@pytest.mark.real_timeouts
+@pytest.mark.skipif(not IS_INSTALLED["kubernetes"], reason="kubernetes is not installed")
+@pytest.mark.parametrize("command", ["status", "attach", "stop"])
+def test_pods_keep_the_results_for_a_submitting_host_that_has_lost_its_agent(tmp_path, monkeypatch, command):
+    with Site("kubernetes", tmp_path, monkeypatch) as site:
+        job = site.job
+        job.start_script(*site.on, "--workers", "2", "--coordinators", "1", "--detach", "train.py", str(site.signals))
+        assert job.end() == 0, job.output()
+        step = site.trains_beyond(12)["step"]
+        os.kill(job.agent_pid(), signal.SIGKILL)  # and the only coordinator with it
+        if command != "stop":
+            (site.signals / "hurry").touch()
+            pods = job.run("kubectl", "get", "pods", "--output=name").split()
+            job.until(lambda: all("keeps trying" in job.run("kubectl", "logs", pod) for pod in pods))
+        said = job.orch(command)
+        job.until(lambda: not site.agents())
+        summary = json.loads((site.home / JOB / "summary.json").read_text())
+        assert (summary["status"], summary["warnings"]) == ("stopped" if command == "stop" else "finished", []), said
+        assert site.export()[0] >= (step if command == "stop" else STEPS)
+        assert command == "stop" or (site.project / "model.pt").exists()

@@ -105,6 +105,7 @@ class Fleet:
         self.coming = 0  # number of agents that are starting
         self.receiver: ResultReceiver | None = None  # set on the submitting host, which ends the agents
         self.undelivered = host_release.Undelivered()  # known after `close`
+        self.warnings: list[str] = []  # likewise, for the job's summary
 
     @property
     def busy(self) -> bool:
@@ -343,9 +344,9 @@ class Fleet:
         cut_off = {partition.ends for partition in cluster_state.partitions}
         hosts = {p.host for p in cluster_state.places if (p.id,) in cut_off and p.state is IncarnationState.MEMBER}
         for host in sorted(host for host in hosts if host not in self._connected):
-            self._announce(
-                f"{host} cannot be reached, and may train on: see that it has ended before you continue this job"
-            )
+            text = f"{host} cannot be reached, and may train on: see that it has ended before you continue this job"
+            self.warnings.append(text)
+            self._announce(text)
 
     def _lost_workers(self, cluster_state: ClusterState, now: float) -> Sequence[Process]:
         lost = [

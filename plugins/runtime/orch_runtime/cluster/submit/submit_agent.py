@@ -148,4 +148,4 @@ class SubmitAgent(ClusterAgent):
         else:
             outcome = own
         summary = self._fleet.undelivered.added_to(with_final_checkpoint(outcome.summary, self._outputs))
-        return replace(outcome, summary=summary)
+        return replace(outcome, summary=replace(summary, warnings=(*summary.warnings, *self._fleet.warnings)))

@@ -8,7 +8,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.observer import JobEnded
 from orch_core.contracts.summary import Summary
 from orch_runtime.frontend.options.secret_values import SECRET, has_sensitive_option
-from orch_runtime.frontend.output import job_outcome
+from orch_runtime.frontend.output import final_state, job_outcome
 
 logger = logging.getLogger(__name__)
 
@@ -20,6 +20,8 @@ def describe_end(path: Path, job: JobFile, summary: Summary) -> JobEnded:
     command or if an argument looks like a secret, because observers pass events on to other services.
     """
     status = f"orch status --job {job.job}"
+    if job.again[:1] == ("agent",) and job.spec.cluster is not None and job.spec.cluster.backend:
+        summary = final_state.with_open_questions(summary, job)
     try:
         end = job_outcome.read(path, codec.to_json(summary))
     except Exception:  # whatever the folder contains, the event must be sent

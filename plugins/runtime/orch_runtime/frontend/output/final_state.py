@@ -48,8 +48,7 @@ def judge(summary: Summary, job: JobFile, home: Path, role: Role, *, has_failed_
         role: The role of this process.
         has_failed_to_save: Whether a worker has reported that the newest checkpoint could not be written.
     """
-    spec = job.spec
-    if not spec.checkpoint or traits_of(spec.mode).script_saves or summary.left or summary.steps <= summary.resumed_at:
+    if not _needs_checkpoint(summary, job):
         return summary
     place = next(filter(None, _evidence(summary, job, home, role)), "")
     summary = replace(summary, final_checkpoint=place)
@@ -70,6 +69,16 @@ def failed(summary: Summary, message: str) -> Summary:
     return replace(summary, status=JobStatus.FAILED, failure=failure)
 
 
+def with_open_questions(summary: Summary, job: JobFile) -> Summary:
+    """Add what the submitting host has yet to settle to a launched agent's summary, for a notification in its stead."""
+    spec, place, found = job.spec, summary.final_checkpoint, list[str]()
+    if hosts_vanish(spec):
+        found.append("results that are not in a bucket or on a volume wait on the job's hosts: run orch attach soon")
+    elif not place and _needs_checkpoint(summary, job):
+        found.append(f"no checkpoint of step {summary.steps} is known")
+    return replace(summary, warnings=(*summary.warnings, *_warnings(place, job), *found))
+
+
 def upload_command(place: str, job: JobFile) -> str:
     """Return the command that puts the local copy at `place` into the job's store, or "" if there is none here."""
     if not has_store(job):
@@ -80,6 +89,12 @@ def upload_command(place: str, job: JobFile) -> str:
 def has_store(job: JobFile) -> bool:
     """Return False if the job's store is a folder that only the hosts of `--on` have, and otherwise True."""
     return not job.on or bool(scheme_of(job.spec.checkpoint)) or any(Path(job.spec.checkpoint_url("")).glob("*"))
+
+
+def _needs_checkpoint(summary: Summary, job: JobFile) -> bool:
+    """Return whether the job has ended with steps that this run should have saved."""
+    has_store = job.spec.checkpoint and not traits_of(job.spec.mode).script_saves
+    return bool(has_store) and not summary.left and summary.steps > summary.resumed_at
 
 
 def _evidence(summary: Summary, job: JobFile, home: Path, role: Role) -> Iterator[str]:
