@@ -8,7 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from orch_testing.live import LiveJob
+from orch_testing.live import HANG_S, LiveJob
+from orch_testing.polling import wait_until
 from tests.support.tiers import thorough_except
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "loses_its_store.py"
@@ -72,3 +73,26 @@ def test_a_job_without_any_copy_fails_and_a_resume_saves_its_result(tmp_path):
         resumed = job.finish()
     assert (resumed.code, resumed.summary["weights_sha256"]) == (0, ended.summary["weights_sha256"])
     assert Path(resumed.summary["final_checkpoint"], "manifest.json").exists()
+
+
+@pytest.mark.parametrize("case", thorough_except(["allreduce", "topk", "paramserver"], ["topk"]))
+def test_a_resume_from_the_copy_gives_the_undisturbed_weights_or_says_that_it_does_not(tmp_path, case):
+    with job_in(tmp_path, "--sync", case, STOP_AT="5") as job:
+        assert "/unsent/" in job.finish().summary["final_checkpoint"]
+    repair(tmp_path)
+    with job_in(tmp_path, "--resume") as job:
+        resumed = job.finish().summary
+    assert (resumed["status"], resumed["resumed_at"], resumed["bit_exact"]) == ("finished", 5, case != "topk")
+    if resumed["bit_exact"]:
+        with job_in(tmp_path, "--sync", case) as job:
+            assert job.finish().summary["weights_sha256"] == resumed["weights_sha256"]
+
+
+def test_a_store_that_returns_in_time_leaves_no_copy(tmp_path):
+    with job_in(tmp_path, "--grace", "600") as job:
+        wait_until(lambda: any(tmp_path.glob("**/unsent/*/*/manifest.json")), "the copy", timeout_s=HANG_S)
+        repair(tmp_path)
+        summary = job.finish().summary
+    assert summary["warnings"] == []
+    assert Path(summary["final_checkpoint"]).is_relative_to(tmp_path / "store")
+    assert not [*tmp_path.glob("**/unsent/*/*/manifest.json")]

@@ -14,13 +14,18 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_runtime.checkpoints import manifests
 from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.checkpoint.part_writers import News
+from orch_runtime.worker.checkpoint.annotations import Annotations
 from orch_runtime.worker.checkpoint.storage_format import Part, complete, missing, write
+from orch_runtime.worker.checkpoint.write_queue import WriteQueue
 
 LOCK = ".lock"
 ATTEMPT = 0x7FFF  # names the files, so that uploading the copy replaces none of another checkpoint of that step
@@ -29,48 +34,72 @@ logger = logging.getLogger(__name__)
 
 
 class LocalCopy:
-    """The writer of a worker's local copy in `folder`. `warn` reports a failure to the user."""
+    """The writer of a worker's local copy in `folder`, which is None if the job needs no copies.
 
-    def __init__(self, folder: Path, ranks: LocalRanks, warn: Callable[[str], None]) -> None:
-        self._folder, self._ranks, self._warn = folder, ranks, warn
+    `warn` reports a failure to the user. All local ranks must make the same calls, except of `await_store_alone`.
+    """
 
-    def write(self, part: Part, *, is_wanted: bool = True) -> None:
-        """Write `part`, and complete its checkpoint if no other part is missing.
+    def __init__(
+        self,
+        folder: Path | None,
+        queue: WriteQueue,
+        annotations: Annotations,
+        ranks: LocalRanks,
+        news: Callable[[], News],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._folder, self._queue, self._annotations = folder, queue, annotations
+        self._ranks, self._news, self._warn = ranks, news, warn
+        #: Builds what this member writes of the copy. Set while the state of the final checkpoint is intact.
+        self.make_part: Callable[[], Part] | None = None
 
-        All local ranks must call this. Nothing happens unless `is_wanted` is true on rank 0.
-        """
+    def await_store(self) -> None:
+        """Wait until the store has the final checkpoint, or write the copy as soon as the store is in trouble."""
+        if self.make_part is not None:
+            self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
+        self.write_if_store_fails()
+        self.make_part = None
+
+    def await_store_alone(self, part: Part) -> None:
+        """Do the same for a worker that must exit and has queued the whole state, `part`."""
+        if self._folder is not None and self._ranks.size == 1:  # ranks that are failing cannot agree on a copy
+            self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
+            if self._queue.is_in_trouble:
+                self._write(self._folder, part, is_wanted=True)
+
+    def write_if_store_fails(self) -> None:
+        """Write the copy, once, if the store is in trouble for any local rank."""
+        if self._folder is None:
+            return
+        ranks = self._ranks.gather("a failing store", (self.make_part is not None, self._queue.is_in_trouble))
+        if self.make_part is not None and all(can for can, _ in ranks) and any(must for _, must in ranks):
+            part, self.make_part = self.make_part(), None
+            self._write(self._folder, part, is_wanted=not self._is_left_to_main(part))
+
+    def _is_left_to_main(self, part: Part) -> bool:
+        """Return whether the main worker, which is alive, must write the whole state, because only it has all of it."""
+        if part.writers.count > 1 or not part.manifest["header"]["state"].get("mine"):
+            return False
+        mains = [one for one in self._news().living or () if slot_and_incarnation(one)[0] == MAIN]
+        return bool(mains) and part.writers.workers[0] not in mains
+
+    def _write(self, folder: Path, part: Part, *, is_wanted: bool) -> None:
+        """Write `part` unless rank 0 finds it needless, and complete its checkpoint if no other part is missing."""
         part, began = replace(part, pooled=(), alone=ATTEMPT, is_tagged=True, last=True), time.monotonic()
         with ExitStack() as lock:
 
             def is_needed() -> bool:
-                lock.enter_context(self._locked() if part.writers.count == 1 else ExitStack())
-                return not manifests.exists(self._store(), part.name)
+                if part.writers.count == 1:
+                    lock.enter_context(_locked(folder))
+                return not manifests.exists(_store(folder), part.name)
 
             if not self._ranks.decided("the local copy", lambda: is_wanted and self._attempt(is_needed)):
                 return
-            is_written = self._attempt(lambda: self._write_part(part))
+            is_written = self._attempt(partial(_write_part, folder, part))
             if self._ranks.combined("the files of the local copy", is_written, all) and not self._ranks.rank:
-                self._attempt(lambda: self._complete(part))
+                self._attempt(partial(_complete, folder, part))
+                self._annotations.discard_copy(partial(_discard_if_stored, folder, part.name))
         logger.info("event=local-copy name=%s s=%.1f", part.name, time.monotonic() - began)
-
-    def discard_if_stored(self, store: CheckpointStore, name: str) -> None:
-        """Delete the copy of the checkpoint `name` if the job's `store` has that checkpoint after all."""
-        if manifests.exists(store, name, last=True):
-            manifests.delete(self._store(), name)
-
-    def _write_part(self, part: Part) -> bool:
-        write(self._store(), part, lambda: None)
-        return True
-
-    def _complete(self, part: Part) -> bool:
-        store = self._store()
-        if missing(store, part):
-            return False
-        complete(store, part)
-        own = [name for name in manifests.found(store) if manifests.run_of(name) == manifests.run_of(part.name)]
-        for name in own[:-1]:  # a preempted worker tries again after each step
-            manifests.delete(store, name)
-        return True
 
     def _attempt(self, act: Callable[[], bool]) -> bool:
         try:
@@ -79,12 +108,35 @@ class LocalCopy:
             self._warn(f"no copy of the last checkpoint could be written to {self._folder}: {error}")
             return False
 
-    def _store(self) -> CheckpointStore:
-        return plugins.installed().make_checkpoint_store(str(self._folder))
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        self._folder.mkdir(parents=True, exist_ok=True)
-        with (self._folder / LOCK).open("a") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            yield
+def _write_part(folder: Path, part: Part) -> bool:
+    write(_store(folder), part, lambda: None)
+    return True
+
+
+def _complete(folder: Path, part: Part) -> bool:
+    if missing(store := _store(folder), part):
+        return False
+    complete(store, part)
+    own = [name for name in manifests.found(store) if manifests.run_of(name) == manifests.run_of(part.name)]
+    for name in own[:-1]:  # a preempted worker tries again after each step
+        manifests.delete(store, name)
+    return True
+
+
+def _discard_if_stored(folder: Path, name: str, store: CheckpointStore) -> None:
+    """Delete the copy of the checkpoint `name` if the job's `store` has that checkpoint after all."""
+    if manifests.exists(store, name, last=True):
+        manifests.delete(_store(folder), name)
+
+
+def _store(folder: Path) -> CheckpointStore:
+    return plugins.installed().make_checkpoint_store(str(folder))
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / LOCK).open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield

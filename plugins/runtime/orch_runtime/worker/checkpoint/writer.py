@@ -10,8 +10,8 @@ errors are reported to the leader, and training continues without the checkpoint
 save request.
 
 The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `PartWriter` (the writer
-thread), `CheckpointReader` (reading, as the attribute `reader`), `Annotations`, `StoreConnection` and
-`CheckpointReporter`.
+thread), `CheckpointReader` (reading, as the attribute `reader`), `LocalCopy` (if the store fails at the end),
+`Annotations`, `StoreConnection` and `CheckpointReporter`.
 
 In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `reader.read`.
 """
@@ -27,7 +27,7 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
@@ -110,9 +110,6 @@ class CheckpointWriter:
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell, read_unwritten)
         self.reader = CheckpointReader(self._connection, policy, news, self._ranks, elsewhere)
-        folder = elsewhere.folder_of_copies
-        self._local_copy = None if folder is None else LocalCopy(folder, self._ranks, self._reporter.warn)
-        self._make_copy: Callable[[], Part] | None = None  # set while the state of the final checkpoint is intact
         self._pool = PoolWriter(self._reporter.warn)
         self._writer = PartWriter(
             self._connection,
@@ -127,6 +124,9 @@ class CheckpointWriter:
             lambda: self.agreed_at if self._has_peers else None,
         )
         self._annotations = Annotations(self._writer, self._queue, self._reporter.warn)
+        self._local_copy = LocalCopy(
+            elsewhere.folder_of_copies, self._queue, self._annotations, self._ranks, news, self._reporter.warn
+        )
         self._connection.on_reopened = lambda store_id: tell(reopened_store=store_id)
         self._is_first = False  # this is the first process that writes to its store in the present view
         self._members: frozenset[WorkerId] = frozenset()
@@ -429,13 +429,13 @@ class CheckpointWriter:
         That lasts until the final checkpoint is complete or the store stalls. All local ranks must call this, because
         it writes the local copy if the store fails.
         """
-        is_needed = self._queue.needs_state() or (self._make_copy is not None and self.is_writing)
-        self._copy_if_store_fails()
+        is_needed = self._queue.needs_state() or (self._local_copy.make_part is not None and self.is_writing)
+        self._local_copy.write_if_store_fails()
         return is_needed
 
     def let_go(self) -> None:
         """Release the state so that the script may change it. Parts that were copied are still written."""
-        self._make_copy = None
+        self._local_copy.make_part = None
         self._queue.release_state()
 
     def end(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
@@ -448,28 +448,7 @@ class CheckpointWriter:
 
     def secure_end(self) -> None:
         """Wait for the checkpoint that :meth:`end` has queued, and write the local copy if the store fails."""
-        if self._make_copy is not None:
-            self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
-        self._copy_if_store_fails()
-        self._make_copy = None
-
-    def _copy_if_store_fails(self) -> None:
-        if (copy := self._local_copy) is None:
-            return
-        ranks = self._ranks.gather("a failing store", (self._make_copy is not None, self._queue.is_in_trouble))
-        if self._make_copy is None or not all(can for can, _ in ranks) or not any(must for _, must in ranks):
-            return
-        part, self._make_copy = self._make_copy(), None
-        copy.write(part, is_wanted=self._writes_copy(part))
-        if not self._ranks.rank:
-            self._annotations.discard_copy(partial(copy.discard_if_stored, name=part.name))
-
-    def _writes_copy(self, part: Part) -> bool:
-        """Return False if the copy is left to the main worker, which is alive and has objects that the others lack."""
-        mains = [one for one in self._news().living or () if slot_and_incarnation(one)[0] == MAIN]
-        return (
-            part.writers.count > 1 or not part.manifest["header"]["state"].get("mine") or mains in ([], [self._worker])
-        )
+        self._local_copy.await_store()
 
     def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, attempt: int = 0) -> str:
         """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
@@ -487,15 +466,7 @@ class CheckpointWriter:
         part, size = self._part_of(writers, state, trust=trust)
         self.times_alone += 1
         part = replace(part, last=True, alone=attempt or self.times_alone, is_tagged=self._queue.has_ended)
-
-        def copy_if_store_fails() -> None:
-            if self._local_copy is not None and self._ranks.size == 1:  # ranks that are failing cannot agree on it
-                self._queue.wait_until_empty(lambda: not self._queue.is_in_trouble)
-                if self._queue.is_in_trouble:
-                    self._local_copy.write(part)
-                    self._annotations.discard_copy(partial(self._local_copy.discard_if_stored, name=part.name))
-
-        return self._queue.write_and_wait(self._queued(part, size), copy_if_store_fails)
+        return self._queue.write_and_wait(self._queued(part, size), partial(self._local_copy.await_store_alone, part))
 
     def claim(self, steps: int, view: ViewNumber) -> bool:
         """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
@@ -561,7 +532,7 @@ class CheckpointWriter:
             own = part.writers if snapshot.owned else alone(self._worker, part.writers.view)
             return part_of(snapshot, own, part.save_order, part.manifest, self._names, self._layout)[0]
 
-        self._make_copy = None if self._local_copy is None else make_copy
+        self._local_copy.make_part = None if self._elsewhere.folder_of_copies is None else make_copy
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
         return part, size
 

@@ -66,7 +66,7 @@ class ReplaySession(Session):
         writer: Any = self._checkpoints
         curves: Any = self.steps.curves
         loops: Any = self.loops
-        writer.open = lambda: 0
+        writer.open = lambda _: 0
         writer.begin = writer.stop = writer.end = lambda _, snapshot, *__, **___: self._offer_state(snapshot)
         curves.step = lambda step, values, **_: observer.step_ended(step, values)
         loops.batch_loop.passes_of = self._passes_of
