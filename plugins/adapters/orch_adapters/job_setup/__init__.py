@@ -8,7 +8,7 @@ import functools
 import time
 from collections.abc import Callable
 
-from orch_adapters.job_setup import folders, timestamps, trackers
+from orch_adapters.job_setup import folders, mlflow_runs, timestamps, wandb_runs
 from orch_adapters.job_setup.decisions import SETUP_END
 from orch_runtime.api.training import AdapterSession, adapter_session
 
@@ -19,8 +19,8 @@ def install_setup(after_import: Callable[[str, Callable[[], object]], None]) -> 
     session = adapter_session()
     session.outputs.may_be_adapted = not session.uses_own_api
     timestamps.install()
-    after_import("mlflow.tracking.client", trackers.continue_mlflow_runs)
-    after_import("wandb", trackers.continue_wandb_runs)
+    after_import("mlflow.tracking.client", mlflow_runs.install)
+    after_import("wandb", wandb_runs.install)
 
 
 def end_setup(session: AdapterSession) -> None:

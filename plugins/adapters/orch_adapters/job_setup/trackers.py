@@ -1,63 +1,47 @@
-"""Patches by which a new main worker continues the job's runs in MLflow and in Weights & Biases."""
+"""The job's record of its runs in experiment trackers, which `mlflow_runs` and `wandb_runs` continue.
 
-import functools
-import sys
-from typing import Any
+A decision never changes. If a run cannot be continued, a further decision therefore names the run that follows it.
+"""
 
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
-from orch_runtime.api.patches import Patch
-
-PATCH = Patch(
-    "mlflow.tracking.client.MlflowClient.create_run",
-    "wandb.init",
-    reason="Makes a new main worker, and a resumed job, continue the job's run instead of creating another.",
-    off="--no-integrations",
-)
+from orch_runtime.api.training import AdapterSession
 
 opened = 0  # runs, by this process
 
 
-def continue_mlflow_runs() -> None:
-    """Patch the method through which all of MLflow's interfaces create a run."""
-    if (client := getattr(sys.modules.get("mlflow.tracking.client"), "MlflowClient", None)) is None:
-        return
-    plain = client.create_run
+class TrackedRun:
+    """The run that one call in the script's set-up opens. `ids` has those of earlier workers, oldest first."""
 
-    @functools.wraps(plain)
-    def create_run(self: Any, *args: Any, **options: Any) -> Any:
-        global opened
-        if (session := session_in_setup()) is None or not session.is_main:
-            return plain(self, *args, **options)
-        name, opened = name_here("MLflow run"), opened + 1
-        if (known := session.decisions.get(name)) is not None:
-            try:
-                self.update_run(known, status="RUNNING")
-                return self.get_run(known)
-            except sys.modules["mlflow.exceptions"].MlflowException as error:
-                print(f"orch: MLflow's run {known} cannot be continued, so a new one begins: {error}", file=sys.stderr)
-        run = plain(self, *args, **options)
-        session.decisions.decide(name, run.info.run_id)
-        return run
+    def __init__(self, session: AdapterSession, tracker: str) -> None:
+        self._decisions, self._tracker = session.decisions, tracker
+        self._first = self._name = name_here(f"{tracker} run")
+        self.ids: list[str] = []
+        while (known := self._decisions.get(self._name)) is not None and known not in self.ids:
+            self._advance(known)
 
-    PATCH.set(client, "create_run", create_run)
+    def begin(self, run_id: str, why: str = "") -> None:
+        """Record a new run. `why` says why the previous one is not continued, if there is one."""
+        if self.ids:
+            self.warn(f"{why}, so the job continues in the new run {run_id}")
+        if session_in_setup() is None:
+            self._decisions.record(self._name, run_id)  # training must not wait for a leader
+        else:
+            self._decisions.decide(self._name, run_id)
+        self._advance(run_id)
+
+    def warn(self, text: str) -> None:
+        """Add a warning about the newest run to the job's output and summary."""
+        self._decisions.warn(f"{self._tracker}'s run {self.ids[-1]} {text}")
+
+    def _advance(self, run_id: str) -> None:
+        self.ids.append(run_id)
+        self._name = f"{self._first} after {run_id}"
 
 
-def continue_wandb_runs() -> None:
-    wandb: Any = sys.modules.get("wandb")
-    if (plain := getattr(wandb, "init", None)) is None:  # a folder of runs has the same name as the package
-        return
-
-    @functools.wraps(plain)
-    def init(*args: Any, **options: Any) -> Any:
-        global opened
-        if (session := session_in_setup()) is None or not session.is_main:
-            return plain(*args, **options)
-        name, opened = name_here("W&B run"), opened + 1
-        if (known := session.decisions.get(name)) is not None:
-            options = {key: value for key, value in options.items() if key not in ("fork_from", "resume_from")}
-            options |= {"id": known, "resume": "allow", "allow_val_change": True}
-        run = plain(*args, **options)
-        session.decisions.decide(name, str(run.id))
-        return run
-
-    PATCH.set(wandb, "init", init)
+def open_run(tracker: str) -> TrackedRun | None:
+    """Return the record of the run that the script is opening, or None unless this is the main worker's set-up."""
+    global opened
+    if (session := session_in_setup()) is None or not session.is_main:
+        return None
+    opened += 1
+    return TrackedRun(session, tracker)

@@ -1,0 +1,101 @@
+"""Patches by which a new main worker continues the job's run in MLflow, or begins another if it must.
+
+MLflow never lets a run's parameter change, and the script logs its parameters only after it has got the run's id. So at
+the first changed parameter a new run begins, and the client's later calls with the old id go to that run.
+"""
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from orch_adapters.job_setup.trackers import TrackedRun, open_run
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "mlflow.tracking.client.MlflowClient.*",
+    reason="Makes a new main worker, and a resumed job, continue the job's run instead of creating another.",
+    off="--no-integrations",
+)
+ERROR_SHOWN = 200  # characters
+
+
+class _Continued:
+    """A run of an earlier worker that this process has reopened. `create` returns a new run in its place."""
+
+    def __init__(self, tracked: TrackedRun, run: Any, status: str, create: Callable[[], Any]) -> None:
+        self._tracked, self._status, self._create = tracked, status, create
+        self.info = run.info  # MLflow's active run shares this object
+        self._inherited: dict[str, str] = dict(run.data.params)  # that this process has not logged yet
+        self._logged: dict[str, str] = {}
+
+    def prepare(self, client: Any, params: dict[str, Any]) -> None:
+        """Begin a new run if this one would refuse the parameters."""
+        if not self._inherited:
+            return
+        length = sys.modules["mlflow.utils.validation"].MAX_PARAM_VAL_LENGTH
+        texts = {key: str(value)[:length] for key, value in params.items()}
+        if changed := [key for key, text in texts.items() if self._inherited.pop(key, text) != text]:
+            self._inherited = {}
+            self._replace(client, changed[0])
+        self._logged |= texts
+
+    def _replace(self, client: Any, changed: str) -> None:
+        old, new, entities = client.get_run(self.info.run_id), self._create(), sys.modules["mlflow.entities"]
+        client.update_run(old.info.run_id, status="KILLED" if self._status == "RUNNING" else self._status)
+        tags = [entities.RunTag(*one) for one in old.data.tags.items() if not one[0].startswith("mlflow.")]
+        client.log_batch(new.info.run_id, params=[entities.Param(*one) for one in self._logged.items()], tags=tags)
+        vars(self.info).update(vars(new.info))
+        self._tracked.begin(new.info.run_id, f"has another {changed}, which MLflow cannot change")
+
+
+_continued: dict[str, _Continued] = {}  # by the id that the script has got
+
+
+def install() -> None:
+    """Patch the method through which all of MLflow's interfaces create a run."""
+    if (client := getattr(sys.modules.get("mlflow.tracking.client"), "MlflowClient", None)) is not None:
+        PATCH.wrap(client, "create_run", functools.partial(_create_run, client))
+
+
+def _create_run(kind: type, plain: Callable[..., Any], client: Any, *args: Any, **options: Any) -> Any:
+    create, why = functools.partial(plain, client, *args, **options), ""
+    if (tracked := open_run("MLflow")) is None:
+        return create()
+    if tracked.ids:
+        try:
+            status = client.get_run(known := tracked.ids[-1]).info.status
+            client.update_run(known, status="RUNNING")  # which a deleted run refuses
+            run = client.get_run(known)
+        except sys.modules["mlflow.exceptions"].MlflowException as error:
+            why = f"cannot be continued ({str(error)[:ERROR_SHOWN]})"
+        else:
+            _follow_runs(kind)
+            _continued[known] = _Continued(tracked, run, status, create)
+            return run
+    run = create()
+    tracked.begin(run.info.run_id, why)
+    return run
+
+
+@functools.cache
+def _follow_runs(kind: type) -> None:
+    for name, method in [*vars(kind).items()]:
+        if inspect.isfunction(method) and not name.startswith("_") and "run_id" in inspect.signature(method).parameters:
+            PATCH.wrap(kind, name, functools.partial(_call_for_run, name, inspect.signature(method)))
+
+
+def _call_for_run(
+    name: str, signature: inspect.Signature, plain: Callable[..., Any], *args: Any, **options: Any
+) -> Any:
+    call = signature.bind(*args, **options)
+    given = call.arguments
+    if (run := _continued.get(given.get("run_id", ""))) is None:
+        return plain(*args, **options)
+    if name == "log_param":
+        run.prepare(args[0], {given["key"]: given["value"]})
+    elif name == "log_batch":
+        run.prepare(args[0], {one.key: one.value for one in given.get("params", ())})
+    given["run_id"] = run.info.run_id
+    return plain(*call.args, **call.kwargs)

@@ -1,0 +1,59 @@
+"""Patches by which a new main worker continues the job's run in Weights & Biases, or begins another if it must."""
+
+import secrets
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from orch_adapters.job_setup.trackers import TrackedRun, open_run
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "wandb.init",
+    "wandb.sdk.wandb_config.Config.__dict__",
+    reason="Makes a new main worker, and a resumed job, continue the job's run instead of creating another.",
+    off="--no-integrations",
+)
+RESUMING = ("id", "resume", "fork_from", "resume_from")
+ERROR_SHOWN = 200  # characters
+
+
+def install() -> None:
+    if hasattr(wandb := sys.modules.get("wandb"), "init"):  # a folder of runs has the same name as the package
+        PATCH.wrap(wandb, "init", _init)
+
+
+def _init(plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    if (tracked := open_run("W&B")) is None:
+        return plain(*args, **options)
+    why = ""
+    if tracked.ids:
+        options = {key: value for key, value in options.items() if key not in RESUMING}
+        try:
+            run = plain(*args, **options | {"id": tracked.ids[-1], "resume": "allow", "allow_val_change": True})
+        except Exception as error:  # noqa: BLE001 - it depends on the version; for a deleted run, it is a timeout
+            why = f"is deleted or does not answer ({str(error)[:ERROR_SHOWN].partition('. ')[0]})"
+            options |= {"id": secrets.token_hex(4), "resume": "allow"}  # the environment may name the old run, too
+        else:
+            _accept_changes(run.config, tracked)
+            return run
+    run = plain(*args, **options)
+    tracked.begin(str(run.id), why)
+    return run
+
+
+def _accept_changes(config: Any, tracked: TrackedRun) -> None:
+    """Let the script set each setting that the run has from an earlier worker, as it could in a new run."""
+    if not hasattr(type(config), "_sanitize"):
+        return
+    inherited, plain = dict(config.items()), config._sanitize
+
+    def sanitize(key: str, value: Any, allow_val_change: bool | None = None) -> Any:
+        if key not in inherited:
+            return plain(key, value, allow_val_change)
+        old, (name, new) = inherited.pop(key), plain(key, value, True)
+        if new != old and not allow_val_change:
+            tracked.warn(f"had another {name}, which is replaced")
+        return name, new
+
+    PATCH.update(config, "__dict__", {"_sanitize": sanitize})  # assigning an attribute would add a setting
