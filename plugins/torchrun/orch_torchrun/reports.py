@@ -107,6 +107,8 @@ class SaveReport:
     first_step: int | None = None  # the job's step at which the generation has resumed
     sizes: tuple[int, ...] = ()  # the numbers of ranks that can keep the global batch
     plan: str = ""  # the framework adapter's decisions, which later generations get back
+    own_steps: int = 0  # `RankReport.steps` at the newest checkpoint that the script has written by itself
+    unsaved_result: str = ""  # the error of the save with which one of the script's trainings has ended
     warnings: tuple[str, ...] = ()
     refusal: str = ""  # why the job must end without a restart
 

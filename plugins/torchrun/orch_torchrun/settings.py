@@ -9,6 +9,7 @@ from orch_core.contracts.job import JobSpec
 MODE = "torchrun"
 STDOUT, STDERR = 1, 2  # the bits of `--redirects` and `--tee`, which are also the file descriptors
 SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
+REPORTING_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,11 @@ class Settings:
 def settings_of(spec: JobSpec) -> Settings:
     """Return the settings that a job's spec carries."""
     return _decode(spec.mode_settings)
+
+
+def reporting_s(grace_s: float) -> float:
+    """Return the end of the grace period that is left for reporting a save that has taken too long."""
+    return min(REPORTING_S, grace_s / 4)
 
 
 @functools.lru_cache(4)

@@ -146,6 +146,7 @@ class JobState:
     interruption: Interruption | None = None
     first_steps: tuple[tuple[int, int], ...] = ()  # (generation, `first_step`) of the first and of the newest ones
     trained_size: int = 0  # the number of ranks in the newest generation that has made a step
+    unsaved_steps: int = 0  # of that generation, once it is over; only with `--autosave`
     search: Search | None = None  # this and the following fields: see `leader.restart_path`
     match: Match | None = None  # of the newest generation
     suspects: tuple[Match, ...] = ()

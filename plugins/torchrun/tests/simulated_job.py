@@ -72,6 +72,7 @@ class Job:
         self.notices = 0.5  # the chance in each tick that a rank's collective fails without its peer; NCCL's never does
         self.bad_rank = None  # raises before each first step, on any host
         self.sizes, self.save_error = (), ""  # with `Settings.autosave`
+        self.save_s, self.saves_result = 0.0, True  # False: the script exits in the middle of its training
 
     @property
     def generation(self):
@@ -153,6 +154,8 @@ class Job:
     def _train(self, generation):
         running, number = self._running(generation), generation.number
         if self.step_of.get(number) == self.steps:
+            if self.settings.autosave and self.saves_result:
+                self._save_result(running)
             for agent, rank in running:
                 if not agent.is_asked and self.random.random() >= self.lag:
                     self.completed.add((number, rank))
@@ -186,10 +189,17 @@ class Job:
             parks = vote is SaveVote.LEAVE or (vote is SaveVote.RESIZE and not self.save_error)
             new = replace(new, attempts=old.attempts + 1, request=request, error=self.save_error, is_parked=parks)
             if not self.save_error:
-                new, self.saved = replace(new, steps=steps, name=f"1.1-step-{step}-1"), step
+                new, self.saved = replace(new, steps=steps, name=f"1.1-step-{step}-1", took_s=self.save_s), step
         for agent in agents:
             agent.saves = replace(new, serial=old.serial + (new != old))
         return new.is_parked
+
+    def _save_result(self, running):
+        for agent, rank in running:
+            if (old := agent.saves).can_save:
+                result = {"unsaved_result": self.save_error} if self.save_error else {"steps": agent.ranks[rank].steps}
+                new = replace(old, can_save=False, attempts=old.attempts + 1, error=self.save_error, **result)
+                agent.saves = replace(new, serial=old.serial + 1)
 
     def _ask(self, agent, *, is_planned):
         """End an agent's ranks, after their save if one can follow."""

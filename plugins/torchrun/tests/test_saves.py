@@ -1,5 +1,7 @@
 """Simulated jobs that save before planned ends."""
 
+from dataclasses import replace
+
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
@@ -117,3 +119,58 @@ def test_a_loop_that_completes_its_script_within_the_grace_period_has_no_unsaved
         job.exit(rank, 0)
     job.run(lambda: job.generation.is_over)
     assert not job.events("checkpoint-failed")
+
+
+def test_a_job_whose_result_is_not_saved_fails_after_its_script_has_ended():
+    job = saving()
+    job.save_error = "the disk is full"
+    finish(job)
+    assert (job.cluster.status, job.cluster.failure.exit_code, len(job.completed)) == ("failed", 1, 4)
+    assert job.cluster.failure.message == "the result of train() is not saved: the disk is full"
+
+
+@pytest.mark.parametrize(("own_steps", "status"), [(390, "failed"), (400, "finished")])
+def test_a_script_that_exits_within_its_training_finishes_only_with_a_checkpoint_of_its_own(own_steps, status):
+    job = saving()
+    job.saves_result = False
+    for agent in job.agents.values():
+        agent.saves = replace(agent.saves, own_steps=own_steps, serial=agent.saves.serial + 1)
+    finish(job)
+    assert job.cluster.status == status
+    assert status == "finished" or "10 unsaved steps: the script has left train()" in job.cluster.failure.message
+
+
+@pytest.mark.parametrize(("trains_again", "status"), [(False, "failed"), (True, "stopped")])
+def test_a_stop_after_a_crash_fails_the_job_unless_the_script_trains_again_and_saves(trains_again, status):
+    job = saving()
+    job.is_evaluating = True
+    job.exit(0, -9)
+    job.run(lambda: job.generation.number == 2)
+    if trains_again:
+        job.is_evaluating = False
+        job.run_to(2)
+    job.command("stop")
+    finish(job)
+    assert job.cluster.status == status
+    assert trains_again or "5 unsaved steps" in job.cluster.failure.message
+
+
+def test_a_job_that_fails_while_its_saves_fail_has_both_in_its_summary():
+    job = saving(restart_limit=0)
+    job.save_error = "the disk is full"
+    job.command("checkpoint")
+    job.wait(1)
+    job.exit(0, 1, "ValueError: bad")
+    finish(job)
+    assert "ValueError" in job.cluster.failure.message
+    assert [text.endswith("the disk is full") for text in job.cluster.warnings] == [True]
+
+
+@pytest.mark.parametrize(("early_s", "warnings"), [(2.0, 0), (0.5, 1)])
+def test_the_first_save_that_would_miss_the_grace_period_gives_a_warning(early_s, warnings):
+    job = saving()
+    for attempt in range(2):
+        job.save_s = job.cluster.job.grace_s - early_s + attempt / 10
+        job.command("checkpoint")
+        job.wait(1)
+        assert ["--shutdown-timeout" in text for text in job.cluster.warnings] == [True] * warnings

@@ -18,6 +18,7 @@ Invariants:
 * **A job finishes only if every process of one generation has exited with code 0 by itself.** A script that handles
   SIGTERM may exit with 0 in the middle of its training. Nor may a process that a rank has left running have been
   killed, because it may have been writing a checkpoint.
+* **With `--autosave`, a job finishes or stops only if its state is in a save**: see `saves.check_result`.
 * **No store serves two generations**: see `placement`.
 """
 
@@ -105,13 +106,15 @@ def _watch(draft: Draft) -> None:
         return
     draft.change_generation(is_over=True)
     saves.record(draft)  # its first step may have been unknown until now
+    saves.count_unsaved(draft)
     if not is_complete:
         saves.report_unsaved(draft)
     if is_complete and draft.generation.cut_short:
         message = f"the script has ended, but its output may be incomplete, because {draft.generation.cut_short}"
         draft.change_cluster(failure=Failure(WorkerId("agent"), "exit", message, at=draft.wall))
     elif is_complete:
-        _end_job(draft, JobStatus.FINISHED)
+        if saves.check_result(draft):
+            _end_job(draft, JobStatus.FINISHED)
     elif not draft.cluster.is_ending:
         _account_for_end(draft)
 
@@ -247,9 +250,12 @@ def _continue(draft: Draft) -> None:
     """End the job, or begin its next generation, while none is running."""
     if not draft.cluster.is_ending:
         placement.begin_if_possible(draft)
-    if draft.cluster.failure is not None:
+    if draft.cluster.stop:
+        saves.check_result(draft)
+    if (failure := draft.cluster.failure) is not None:
+        saves.warn_of_failed_save(draft)
         draft.change_cluster(status=JobStatus.FAILED)
-        draft.tell(EventKind.FAILED, draft.cluster.failure.message, draft.cluster.failure.worker)
+        draft.tell(EventKind.FAILED, failure.message, failure.worker)
     elif draft.cluster.stop:
         _end_job(draft, JobStatus(draft.cluster.stop))
 

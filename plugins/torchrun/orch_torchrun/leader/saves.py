@@ -10,6 +10,9 @@ from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import name_of
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.reports import SaveReport
+from orch_torchrun.settings import reporting_s
+
+TOO_SLOW = "a planned end would lose the steps since the previous save"
 
 
 def record(draft: Draft) -> None:
@@ -62,10 +65,55 @@ def report_unsaved(draft: Draft) -> None:
     why += ", so raise --shutdown-timeout"
     if any(rank.exit is not None and rank.exit.is_own_failure for rank in draft.ranks()):
         why = "a rank has failed"
-    text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.last_error or why}"
+    text = f"the script has ended with {_unsaved(unsaved)}: {saves.last_error or why}"
     draft.tell(EventKind.CHECKPOINT_FAILED, text, cause="unwritten")
     if draft.cluster.stop:
         _fail(draft, "checkpoint", text, exit_code=1)
+
+
+def count_unsaved(draft: Draft) -> None:
+    """Record how many steps of a generation that is over are in no save and in no checkpoint of the script."""
+    saves, steps = draft.generation.saves, max((rank.steps for rank in draft.ranks()), default=0)
+    if draft.settings.autosave and (steps or not draft.generation.needed):
+        is_training = saves.can_save or bool(saves.unsaved_result)
+        draft.change(unsaved_steps=max(0, steps - max(saves.steps, saves.own_steps)) if is_training else 0)
+
+
+def check_result(draft: Draft) -> bool:
+    """Return whether a job may finish or stop, and fail it if it has `--autosave` but its state is in no save."""
+    if draft.state.generation is None:
+        return True
+    saves, unsaved = draft.generation.saves, draft.state.unsaved_steps
+    if saves.unsaved_result:
+        _fail(draft, "checkpoint", f"the result of train() is not saved: {saves.unsaved_result}", exit_code=1)
+    elif unsaved:
+        why = "it was stopped before it could save" if draft.generation.needed else "the script has left train() midway"
+        _fail(draft, "checkpoint", f"the job has ended with {_unsaved(unsaved)}: {why}", exit_code=1)
+    return not (saves.unsaved_result or unsaved)
+
+
+def warn_of_failed_save(draft: Draft) -> None:
+    """Add a warning to a job that fails for another reason while its saves fail, too."""
+    generation, failure = draft.state.generation, draft.cluster.failure
+    if generation is not None and generation.saves.error and failure is not None and failure.kind != "checkpoint":
+        draft.warn(f"the newest save has failed, so a resume continues from an earlier one: {generation.saves.error}")
+
+
+def _unsaved(steps: int) -> str:
+    return f"{steps} unsaved step{'s' * (steps > 1)}"
+
+
+def _warn_if_slow(draft: Draft, took_s: float) -> None:
+    """Warn once if a step and a save take longer than a planned end allows."""
+    grace_s = draft.cluster.job.grace_s
+    ranks = draft.ranks() if draft.generation.saves.attempts == 1 else []  # later rates include the time of saves
+    step_s = max((1 / rank.steps_per_s for rank in ranks if rank.steps_per_s), default=0.0)
+    is_known = any(text.startswith(TOO_SLOW) for text in draft.cluster.warnings)
+    if took_s + step_s > grace_s - reporting_s(grace_s) and not is_known:
+        draft.warn(
+            f"{TOO_SLOW}: a save takes {took_s:.1f} s, which with the step before it does not fit into the grace "
+            f"period of {grace_s:g} s; raise --shutdown-timeout and the scheduler's notice, or shorten --autosave-every"
+        )
 
 
 def _record_attempt(draft: Draft, old: SaveReport, new: SaveReport) -> None:
@@ -76,6 +124,7 @@ def _record_attempt(draft: Draft, old: SaveReport, new: SaveReport) -> None:
         draft.change_cluster(checkpoints=(name,))
         text = f"checkpoint {name} is complete after {new.took_s:.1f} s"
         draft.tell(EventKind.CHECKPOINT, text, checkpoint=name, step=step, took_s=new.took_s)
+        _warn_if_slow(draft, new.took_s)
     if new.error:
         draft.change_cluster(unsaved=max(cluster.unsaved, new.request))
         draft.tell(
