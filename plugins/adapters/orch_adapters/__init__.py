@@ -14,6 +14,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.job_setup` gives all workers the same folders and tracker runs, and :mod:`.world_size` the script's world size.
 * :mod:`.main_worker` completes the saves and logs of a main worker that has died.
 * :mod:`.rank_state` and :mod:`.shard_checksums` save and check a script under `orch torchrun --autosave`.
+  :mod:`.start_values` says what a resume leaves alone.
 """
 
 from orch_adapters.batch_order import Interleaved

@@ -5,17 +5,19 @@ stores its shard with its offsets.
 """
 
 import json
+import os
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path as FilePath
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from orch_adapters import start_values
 from orch_adapters.object_changes import OVERWRITE, overwrite
 from orch_adapters.script_state import ScriptState, fingerprint_of
-from orch_adapters.script_variables import Kind, Path, ScriptObjects, Table
+from orch_adapters.script_variables import MANY, Kind, Path, ScriptObjects, Table
 from orch_adapters.shard_checksums import shard_checksum
 from orch_runtime.api.training import Packer, is_sharded, local, region, unpack
 
@@ -54,7 +56,9 @@ class RankState(ScriptState):
         super().__init__(objects)
         self._rank, self._gather = rank, gather
         self._collected: tuple[dict[Path, _Stored], dict[Path, int]] = {}, {}
-        self._names: dict[str, Any] = {}  # the entries of the collected state about objects with several names
+        self._names: dict[str, Any] = {}  # about objects with several names, and the files that the state names
+        self._before: dict[Path, Any] = {}
+        self.missing_files: list[str] = []  # that the state named when it was saved, and that `read` has not found
 
     def begin_since(self, before: dict[Path, Any]) -> None:
         """Begin, and always save the values that have changed since `before`, a result of `RankObjects.fingerprints`.
@@ -62,15 +66,29 @@ class RankState(ScriptState):
         A framework loads its checkpoint in between, so a callback that copies the model gets another one at a resume.
         """
         self.begin()
+        self._before = before
         for path, entry in self._objects.table(complete=True).entries.items():
-            if entry.kind is Kind.VALUE and self._initial[path][0] != before.get(path):
+            is_set = entry.kind is Kind.VALUE and self._initial[path][0] != before.get(path)
+            if is_set and not start_values.describes_process(entry.value):
                 self._initial[path] = None, id(entry.value)
+
+    def changed_paths(self) -> set[Path]:
+        """Return the paths at which a resume would restore another value than the script has before its training."""
+        table = self._objects.table(complete=True)
+        paths = self.state_dict()["changes"].keys() - self._clock_readings(table)
+        entries = {path: table.entries[path] for path in paths & table.entries.keys() & self._before.keys()}
+        for path, entry in entries.items():  # DDP's broadcast changes only the version of a constant buffer
+            before, now = self._before[path], fingerprint_of(entry)
+            if before == now or (path in table.weights and (before[0], before[-1]) == (now[0], now[-1])):
+                paths.discard(path)
+        return set(paths)
 
     def collect(self) -> None:
         """Find the changes for :meth:`write`. This needs no other rank, so it may fail on one alone."""
         entries, own = self._objects.table(complete=True).entries, {}
         state = self.state_dict()
-        self._names = {key: state[key] for key in ("moved", "links") if state[key]}
+        state["files"] = sorted({text for _, value in state["changes"].values() for text in _files_in(value)})
+        self._names = {key: state[key] for key in ("moved", "links", "files") if state[key]}
         for path, (operation, value) in state["changes"].items():
             packer, offsets = Packer(), entries[path].detail if isinstance(value, Tensor) else None
             own[path] = _Stored(operation, packer.pack(value, ""), packer.tensors, offsets)
@@ -90,8 +108,13 @@ class RankState(ScriptState):
         if self._names:
             torch.save(self._names, folder / f"script-names-{self._rank}.pt")
 
-    def read(self, folder: FilePath, ranks: int, device: torch.device, *, is_resized: bool) -> list[Path]:
-        """Restore the state that so many ranks have written. After a resize, return what differed between them."""
+    def read(
+        self, folder: FilePath, ranks: int, device: torch.device, *, is_resized: bool, stoppers: Collection[Any] | None
+    ) -> list[Path]:
+        """Restore the state that so many ranks have written. After a resize, return what differed between them.
+
+        `stoppers` is None unless a paused training continues, and then has the objects that have asked for the pause.
+        """
         source = self._rank % ranks
         files = {
             rank: torch.load(folder / f"script-{rank}.pt", "cpu", weights_only=True, mmap=True)
@@ -101,15 +124,41 @@ class RankState(ScriptState):
         found = [(rank, path, _Stored(*one)) for rank, file in files.items() for path, one in file.items() if one]
         names = torch.load(file, weights_only=True) if (file := folder / f"script-names-{source}.pt").exists() else {}
         table, changes, copied = self._objects.table(complete=True, moved=names.get("moved", ())), {}, set()
+        kept = self._clock_readings(table)
+        if stoppers is not None:
+            ids = {*map(id, stoppers)}
+            kept |= start_values.reasons_to_stop(
+                {path: stored.packed for path, stored in own.items()},
+                {path for path, stored in own.items() if stored.tensors},
+                [path for path, identity in table.ids.items() if identity in ids],
+            )
+        own = {path: stored for path, stored in own.items() if path not in kept}
+        self.missing_files = [name for name in names.get("files", ()) if not os.path.exists(name)]
         self._objects.changing |= self.state_dict()["changes"].keys()  # by callbacks that a resume calls again
         for path, stored in [*((path, one) for _, path, one in found if is_resized and one.offsets), *own.items()]:
             if _copy_in_place(table, path, stored):
                 copied.add(path)
             else:
                 changes[path] = stored.operation, unpack(stored.packed, stored.tensors, device)
-        self._objects.changing -= copied
+        self._objects.changing -= copied | kept
         self.load_state_dict({"changes": changes, "defaults": [], **names})
-        return [path for rank, path, stored in found if is_resized and rank and not stored.offsets]
+        return [path for rank, path, one in found if is_resized and rank and not one.offsets and path not in kept]
+
+    def _clock_readings(self, table: Table) -> set[Path]:
+        return {
+            path
+            for path, entry in table.entries.items()
+            if start_values.is_clock_reading(entry.value, is_set_at_start=self._initial.get(path, (0,))[0] is None)
+        }
+
+
+def _files_in(value: Any) -> Iterator[str]:
+    """Yield the names of existing files and folders in a text, or in the last items of nested lists."""
+    if isinstance(value, list | tuple):
+        for item in value[-MANY:]:
+            yield from _files_in(item)
+    elif type(value) is str and os.path.exists(value):
+        yield value
 
 
 def _compact(tensor: Tensor) -> Tensor:

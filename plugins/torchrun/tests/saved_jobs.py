@@ -18,10 +18,10 @@ def variables_for(*words):
     return late | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
 
 
-def undisturbed(folder, *words):
+def undisturbed(folder, *words, **variables):
     """Return the result of a script on two ranks of PyTorch's own torchrun."""
     flags = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"
-    code, output = run(THEIRS, folder, *flags, *words, **variables_for(*words))
+    code, output = run(THEIRS, folder, *flags, *words, **variables_for(*words), **variables)
     assert code == 0, output[-4000:]
     return result_in(folder)
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 
 import pytest
@@ -15,8 +16,9 @@ THOROUGH = pytest.mark.thorough
 NOTICES = "notice:1:5 notice:0:6"  # the second one at the end of an epoch
 
 
-def train(folder, *words, faults="", ranks=2, code=0):
-    ended, output = run(OURS, folder, f"--nproc-per-node={ranks}", *words, FAULTS=faults, **variables_for(*words))
+def train(folder, *words, faults="", ranks=2, code=0, **variables):
+    variables |= variables_for(*words)
+    ended, output = run(OURS, folder, f"--nproc-per-node={ranks}", *words, FAULTS=faults, **variables)
     assert ended == code, output[-5000:]
     return output
 
@@ -33,6 +35,8 @@ def files_in(folder):
         "grpo fsdp reference",
         pytest.param("dropout stream schedule adafactor", marks=THOROUGH),
         pytest.param("dropout lora fsdp shards", marks=THOROUGH),
+        pytest.param("lora norm fsdp", marks=THOROUGH),
+        pytest.param("fsdp unused schedule", marks=THOROUGH),
     ],
 )
 def test_notices_repeat_no_step_and_change_no_result(tmp_path, features):
@@ -80,11 +84,13 @@ def test_a_script_that_drops_the_last_batches_keeps_its_number_of_ranks(tmp_path
 
 
 def test_a_terminated_job_continues_on_more_ranks_with_the_same_global_batch(tmp_path):
-    words = *AUTOSAVE, TRAINER, "fsdp", "shards", "anchor"
+    words = *AUTOSAVE, TRAINER, "fsdp", "anchor"
     with SavedJob(Here(), tmp_path, os.environ | variables_for(TRAINER)) as job:
         job.allow(0)
         job.begin("--nproc-per-node=2", *words)
         job.run_to(3)
+        second = f"--autosave={tmp_path / 'saves'}", *words[1:]
+        assert "is in use by the running job" in train(tmp_path / "second", *second, ranks=1, code=2)
         os.kill(job.pid, signal.SIGTERM)
         job.until(lambda: "the job ends (interrupted)" in job.output())
         job.allow(99)
@@ -92,11 +98,98 @@ def test_a_terminated_job_continues_on_more_ranks_with_the_same_global_batch(tmp
         assert "saved: step 3" in job.output()
         assert json.loads(job.orch("status", "--json"))["checkpoint"]["step"] == 3
     assert not (tmp_path / "result.json").exists()
+    shares = [
+        sum(one.stat().st_size for one in tmp_path.glob(f"saves/*/*/*model*/__{rank}_0.distcp")) for rank in (0, 1)
+    ]
+    assert 0 < shares[0] == pytest.approx(shares[1], rel=0.1)
+    assert not [*tmp_path.glob("saves/*/*/*.safetensors")]
     assert "must be one of 1, 2, 4" in train(tmp_path, *words, ranks=3, code=2)
     assert "gradient_accumulation_steps is 1 instead of 2" in train(tmp_path, *words, ranks=4)
     wanted = undisturbed(tmp_path / "plain", *words[len(AUTOSAVE) :])
     assert result_in(tmp_path)["weights"] == pytest.approx(wanted["weights"], abs=1e-5)
     assert steps_in(tmp_path) == [*range(1, 13)]
+
+
+@THOROUGH
+def test_a_sharded_save_of_two_ranks_continues_on_one(tmp_path):
+    script = TRAINER, "fsdp", "anchor", "chain"
+    train(tmp_path, *AUTOSAVE, *script, STEPS_ALLOWED="4")
+    assert "gradient_accumulation_steps is 4 instead of 2" in train(tmp_path, *AUTOSAVE, *script, ranks=1)
+    wanted = undisturbed(tmp_path / "plain", *script)
+    assert result_in(tmp_path)["weights"] == pytest.approx(wanted["weights"], abs=1e-5)
+    assert steps_in(tmp_path) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize("features", ["dropout schedule best worst", pytest.param("dropout stream", marks=THOROUGH)])
+def test_a_chain_of_jobs_that_stop_themselves_ends_like_a_single_job(tmp_path, features):
+    script = TRAINER, "chain", *features.split()
+
+    def next_job(name, **options):
+        output = train(tmp_path, *AUTOSAVE, f"--summary={name}.json", *script, **options)
+        return output, json.loads((tmp_path / f"{name}.json").read_text())["warnings"]
+
+    _, (warning,) = next_job("within-an-epoch", STEPS_ALLOWED="2")
+    assert "has returned at step 2 of 12" in warning
+    output, _ = next_job("another-training", SETTINGS='{"adam_beta2": 0.9}', code=2)
+    assert "with another adam_beta2 (0.999, now 0.9)" in output
+    (tmp_path / "notes.txt").unlink()
+    output, warnings = next_job("after-an-epoch", STEPS_ALLOWED="4", SETTINGS='{"run_name": "second"}')
+    assert "train() continues at step 2 of 12" in output
+    assert (warnings[0].endswith("files that are gone: notes.txt"), len(warnings)) == (True, 2)
+    _, (warning,) = next_job("last", faults="notice:0:8")
+    assert "Tracker has failed after the notice" in warning
+    assert steps_in(tmp_path) == [*range(1, 13)]
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
+
+
+@THOROUGH
+@pytest.mark.parametrize("features", ["dropout", "dropout schedule best"])
+def test_a_restart_does_not_continue_a_training_that_this_job_has_paused(tmp_path, features):
+    script = TRAINER, "chain", "stages", *features.split()
+    train(tmp_path, *AUTOSAVE, *script, faults="kill:0:14", STEPS_ALLOWED="8")
+    assert steps_in(tmp_path) == [*range(1, 9), 13, 14, *range(13, 21)]
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script, STEPS_ALLOWED="8")
+    assert "so call 2 begins anew" in train(tmp_path, *AUTOSAVE, *script)
+    assert result_in(tmp_path) == undisturbed(tmp_path / "whole", *script)
+
+
+@THOROUGH
+def test_a_training_that_early_stopping_has_ended_stays_closed(tmp_path):
+    script = TRAINER, "impatient", "worst"
+    for _ in range(2):
+        output = train(tmp_path, *AUTOSAVE, *script, SETTINGS='{"eval_steps": 2}')
+    assert "an earlier job has finished this training" in output
+    assert steps_in(tmp_path) == [*range(1, 5)]
+
+
+@THOROUGH
+def test_a_crash_after_the_scripts_last_checkpoint_adds_no_step(tmp_path):
+    script, shorter = (TRAINER, "stateless", "resumes"), {"SETTINGS": '{"max_steps": 9}'}
+    (tmp_path / "trap").write_text("SIGKILL 0 1 orch-record")
+    train(tmp_path, *AUTOSAVE, *script, **shorter)
+    assert (steps_in(tmp_path), len(events(tmp_path, "view"))) == ([*range(1, 10)], 2)
+    assert result_in(tmp_path)["weights"] == undisturbed(tmp_path / "plain", *script, **shorter)["weights"]
+
+
+@THOROUGH
+def test_a_best_checkpoint_that_is_gone_is_named(tmp_path):
+    script = TRAINER, "chain", "best", "worst"
+    train(tmp_path, *AUTOSAVE, *script, STEPS_ALLOWED="7")
+    shutil.rmtree(tmp_path / "output")
+    assert "WARNING: the best checkpoint, output/checkpoint-5, is gone" in train(tmp_path, *AUTOSAVE, *script)
+
+
+@pytest.mark.parametrize(
+    ("features", "saves"), [("stateless", []), pytest.param("anchor counter", [5, 10], marks=THOROUGH)]
+)
+def test_a_crash_goes_back_only_to_the_scripts_own_checkpoint_and_an_unsaved_result_fails(tmp_path, features, saves):
+    script = TRAINER, "dropout", "resumes", "unsavable", *features.split()
+    train(tmp_path, *AUTOSAVE, *script, faults="kill:0:7", code=1)
+    assert steps_in(tmp_path) == [*range(1, 8), *range(6, 13)]
+    assert [one["step"] for one in events(tmp_path, "checkpoint")] == saves
+    assert result_in(tmp_path)["weights"] == undisturbed(tmp_path / "plain", *script)["weights"]
+    assert "the result of train() is not saved" in summary(tmp_path)["failure"]["message"]
+    assert summary(tmp_path)["warnings"] == []
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from orch_torchrun.process.claims import Claims
 from orch_torchrun.process.save_folder import RECORD, Record, SaveFolder
 from orch_torchrun.process.save_votes import interval_s
 
@@ -61,7 +62,8 @@ def test_a_damaged_save_is_named_and_does_not_count_among_those_that_are_kept(fo
 def test_a_paused_rank_keeps_the_save_from_which_the_job_has_resumed(folder):
     saved(folder, 1, 1)
     resumed, late = saved(folder, 1, 2), written(folder, 1, 9)
-    assert folder.claim("token") == 2
+    (claims := Claims(folder, "0" * 16)).claim()
+    assert claims.start == 2
     folder.commit(late)
     assert resumed.exists()
     saved(folder, 2, 3)

@@ -2,79 +2,70 @@
 
 The ranks vote when the Trainer fetches a step's batches, because only then are the previous step's logging, evaluation
 and end of epoch over. A resume restores the script's state at the same place.
+
+A training *pauses* if it returns before its last step, unless early stopping has decided so. The reason may be a time
+limit, so a later job continues it. But a restart of the same job needs what `train` has returned, after the callbacks
+for the end of the epoch and with the best model. If that differs from the state to continue from, both are saved.
 """
 
 import functools
-import json
-import sys
+import traceback
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
 from types import FrameType
 from typing import Any
 
+from transformers import TrainerCallback
+
 from orch_adapters import Generators, RankState, listed, sample_checksum
 from orch_integration_transformers import own_data
-from orch_integration_transformers.autosave import trainer_files
-from orch_integration_transformers.autosave.trainer_files import replaced
+from orch_integration_transformers.autosave import own_checkpoints, trainer_files
+from orch_integration_transformers.autosave.callbacks import CallbackWatch
+from orch_integration_transformers.autosave.facts import FINISHED, Facts
+from orch_integration_transformers.autosave.patches import replaced, wrapped
+from orch_integration_transformers.autosave.resume_point import ResumePoint
 from orch_torchrun.api import Autosave
 
-FINISHED = sys.maxsize  # the epoch of the save after the last step, so that a resume enters no epoch
 FOR_LOGS = {("", "trainer", name) for name in ("_tr_loss", "current_flos")}  # each rank has its own
-
-
-@dataclass(frozen=True, slots=True)
-class Facts:
-    """The description of a saved Trainer."""
-
-    step: int
-    epoch: int  # the Trainer would derive this and the next field from `step`, which is wrong for a stream
-    steps_in_epoch: int
-    ranks: int
-    samples: int  # of a step, on all ranks
-    settings: dict[str, str]
-    checksums: dict[str, int]
-    trainable: list[bool]  # of the model's parameters, because a callback may freeze some
-    is_training: bool  # the model's mode, which matters to the script's code after `train`
-    makes_data: bool = True  # see `own_data`; earlier releases have not observed it
+FILES_NAMED = 5
 
 
 class SavedLoop:
-    """The saving and resuming of one call of `Trainer.train`. `earlier_steps` counts the steps of earlier calls."""
+    """The saving and resuming of one call of `Trainer.train`.
+
+    Args:
+        earlier_steps: The steps of earlier calls.
+        note_own_state: Records for later generations that the script has state which its own checkpoints lack.
+    """
 
     _state: RankState
     _log: list[Any]  # this and `_groups`: as they were loaded, before a resume repeats callbacks
     _groups: list[dict[str, Any]]
 
-    def __init__(self, autosave: Autosave, trainer: Any, frame: FrameType, stage: int, earlier_steps: int) -> None:
+    def __init__(
+        self,
+        autosave: Autosave,
+        trainer: Any,
+        frame: FrameType,
+        point: ResumePoint,
+        earlier_steps: int,
+        note_own_state: Callable[[], None],
+    ) -> None:
         self._autosave, self._votes, self._trainer, self._frame = autosave, autosave.votes, trainer, frame
-        self._stage, self._earlier_steps, self.has_begun = stage, earlier_steps, False
+        self._point, self._earlier_steps, self._note_own_state = point, earlier_steps, note_own_state
         self._before = trainer_files.script_objects(trainer, frame).fingerprints()
-        self._settings = autosave.votes.gather(trainer_files.settings(trainer))[0]
-        self._resumed: Facts | None = None  # until the script's state is restored
-        self._unchecked = ""  # the save whose next batches and loss are awaited
-        self._saved_step = self._epoch = self._epoch_began_at = self._batches = 0
-        self._makes_data = False
+        self._callbacks, self.has_begun = CallbackWatch(autosave, trainer.callback_handler), False
+        self._resumed = point.facts  # until the script's state is restored
+        self._unchecked = point.save  # the save whose next batches and loss are awaited
+        self._saved_step = self._epoch = self._epoch_began_at = self._epoch_steps = self._batches = 0
+        self._makes_data = point.facts is not None and point.facts.makes_data
+        self._lost_best = "" if point.facts is None else point.facts.lost_best
+        self._has_own_state = self._is_save_due = self._is_exhausted = False
+        self._paused_log: int | None = None  # the length of the Trainer's log at the save for a pause
 
-    def resume(self, train: Callable[[Any], Any], name: str, facts: Facts) -> Any:
-        """Like :meth:`run`, from the save `name`."""
-        self._resumed, self._unchecked, self._makes_data = facts, name, facts.makes_data
-        if changed := ", ".join(one for one, value in facts.settings.items() if self._settings.get(one) != value):
-            if facts.epoch == FINISHED:
-                self._autosave.refuse(
-                    f"call {self._stage + 1} of train() has finished before with another {changed}; choose another "
-                    "folder, or make the same calls in every run of the script"
-                )
-            self._autosave.warn(f"the script continues from {name}, which was saved with another {changed}")
-        if facts.epoch == FINISHED and not self._votes.order.inherited.newest_save:
-            self._autosave.warn(f"an earlier job has finished this training, so train() only loads {name}")
-        load = functools.partial(trainer_files.load_uncast, self._trainer._load_optimizer_and_scheduler)
-        with replaced(self._trainer, _load_optimizer_and_scheduler=load):
-            return self.run(train, str(trainer_files.checkpoint_in(self._autosave.path / name, facts.step)))
-
-    def run(self, train: Callable[[Any], Any], start: Any) -> Any:
-        """Return `train(start)`, during which the Trainer's methods are wrapped in those below."""
+    def run(self, train: Callable[[Any], Any]) -> Any:
+        """Call `train` with the checkpoint to resume from, while the Trainer's methods are wrapped in those below."""
         trainer, handler = self._trainer, self._trainer.callback_handler
-        wrappers: dict[str, Callable[..., Any]] = {
+        methods: dict[str, Callable[..., Any]] = {
             "_init_training_state": self._find_position,
             "_evaluate": self._evaluate,
             "_run_epoch": self._run_epoch,
@@ -82,20 +73,32 @@ class SavedLoop:
             "training_step": self._compute,
             "_finalize_training": self._finish,
         }
+        if self._point.save:
+            load = functools.partial(trainer_files.load, trainer)
+            methods |= {"_load_from_checkpoint": load, "_load_optimizer_and_scheduler": load}
+        events: dict[str, Callable[..., Any]] = {
+            "on_train_begin": self._begin,
+            "on_epoch_begin": self._begin_epoch,
+            "on_epoch_end": self._end_epoch,
+            "on_save": self._follow_checkpoint,
+        }
         with (
-            replaced(
-                trainer, **{name: functools.partial(one, getattr(trainer, name)) for name, one in wrappers.items()}
-            ),
-            replaced(handler, on_train_begin=functools.partial(self._begin, handler.on_train_begin)),
+            wrapped(trainer, **methods),
+            wrapped(handler, **events),
+            replaced(handler, call_event=vars(handler).get("call_event", self._callbacks.call_event)),
         ):
             try:
-                return train(start)
+                return train(self._point.start)
             except BaseException:
+                if self._votes.has_notice():
+                    traceback.print_exc()  # the deferred SIGTERM is about to end this process
                 self._votes.withdraw(is_alone=True)
                 raise
 
     def _find_position(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        position, facts = plain(*args, **options), self._resumed
+        position, facts, state = plain(*args, **options), self._resumed, self._trainer.state
+        if self._point.is_over or (self._point.may_be_last and state.global_step >= state.max_steps):
+            return FINISHED, 0
         if facts is None:
             return position
         return facts.epoch, facts.steps_in_epoch * self._trainer.args.gradient_accumulation_steps
@@ -107,7 +110,18 @@ class SavedLoop:
         self._state = RankState(trainer_files.script_objects(trainer, self._frame), self._autosave.rank, votes.gather)
         self._state.begin_since(self._before)
         votes.send(first_step=votes.report.first_step if votes.steps else self._earlier_steps + self._saved_step)
+        if self._point.start:
+            where = f"step {self._saved_step} of {trainer.state.max_steps}, from {self._point.start}"
+            self._autosave.announce(f"train() {'has ended' if self._point.is_over else 'continues'} at {where}")
+        if lost := votes.gather(own_checkpoints.lost_best(self._point.start))[0]:
+            self._lost_best = lost
+            self._autosave.announce(f"the best checkpoint so far, {lost}, is gone")
         return control
+
+    def _begin_epoch(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        if self._resumed is not None and self._resumed.is_before_epoch:
+            self._restore(self._resumed)
+        return plain(*args, **options)
 
     def _evaluate(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Evaluate, but do not repeat `eval_on_start` at a resume: early stopping would see no improvement."""
@@ -117,17 +131,20 @@ class SavedLoop:
         trainer, self._epoch = self._trainer, given["epoch"]
         skipped = given["steps_trained_in_current_epoch"] if self._epoch == given["epochs_trained"] else 0
         self._epoch_began_at = trainer.state.global_step - skipped // trainer.args.gradient_accumulation_steps
+        self._epoch_steps, self._is_exhausted = given["num_update_steps_per_epoch"], False
         return plain(**given)
 
     def _fetch(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         if self._resumed is not None:
             self._restore(self._resumed)
-        if self._votes.vote():
+        insists, self._is_save_due = self._is_save_due, False
+        if self._votes.vote(insists=insists):
             if self._trainer.state.global_step > self._saved_step:
-                self._save()
+                self._save(self._epoch)
             else:
                 self._votes.park_if_asked()
         fetched = plain(*args, **options)
+        self._is_exhausted = not fetched[0]
         if self._unchecked:
             self._batches = sum(sample_checksum(batch, 0) for batch in fetched[0])
         return fetched
@@ -146,6 +163,36 @@ class SavedLoop:
             self._makes_data = True
             self._votes.send(sizes=(self._autosave.ranks,))
 
+    def _follow_checkpoint(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Save after the script's own checkpoint if that lacks state, because a restart takes the newer of the two."""
+        self._votes.send(own_steps=self._votes.steps)
+        self._is_save_due = self._find_own_state()
+        if self._is_save_due:
+            self._note_own_state()
+        return plain(*args, **options)
+
+    def _find_own_state(self) -> bool:
+        self._has_own_state = self._has_own_state or trainer_files.lacks_state(self._trainer, self._state)
+        return self._has_own_state
+
+    def _end_epoch(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        is_complete = self._trainer.state.global_step - self._epoch_began_at >= self._epoch_steps or self._is_exhausted
+        if self._is_pausing() and not is_complete:
+            self._pause(self._epoch)
+        return plain(*args, **options)
+
+    def _is_pausing(self) -> bool:
+        state, is_stopping = self._trainer.state, self._trainer.control.should_training_stop
+        has_no_data = self._is_exhausted and state.global_step == self._epoch_began_at
+        return is_stopping and not (
+            state.global_step >= state.max_steps or has_no_data or self._callbacks.has_stopped_early
+        )
+
+    def _pause(self, epoch: int) -> None:
+        self._paused_log = len(self._trainer.state.log_history)
+        self._votes.vote(insists=True)
+        self._save(epoch, is_result=True)
+
     def _finish(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         """Save the result, so that an end during the rest of the script repeats no step.
 
@@ -153,46 +200,70 @@ class SavedLoop:
         call that only loads the save neither reads nor deletes checkpoints there.
         """
         trainer, facts = self._trainer, self._resumed
-        if facts is not None:
-            self._restore(facts)
-            trainer._load_rng_state(str(trainer_files.checkpoint_in(self._autosave.path / self._unchecked, facts.step)))
-            trainer.model.train(facts.is_training)
+        has_best = trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None
+        if facts is None:
+            self._save_result(has_best=has_best)
         else:
-            self._epoch = FINISHED
-            self._votes.vote(insists=True)
-            if trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
+            self._restore(facts)
+            trainer._load_rng_state(self._point.start)
+            trainer.model.train(facts.is_training)
+            if has_best and facts.epoch != FINISHED:
                 trainer._load_best_model()
-            self._save()
-            self._votes.park_if_asked()
-            self._votes.withdraw()
+        if self._lost_best.endswith(f"-{trainer.state.best_global_step}") and (facts is None or facts.lost_best):
+            ends = ", so train() ends with the last model instead" * trainer.args.load_best_model_at_end
+            self._autosave.warn(f"the best checkpoint, {self._lost_best}, is gone{ends}")
         limit = trainer.args.save_total_limit if facts is None else None
         with replaced(trainer, _load_best_model=lambda: None), replaced(trainer.args, save_total_limit=limit):
             return plain(*args, **options)
 
-    def _save(self) -> None:
+    def _save_result(self, *, has_best: bool) -> None:
+        trainer, state, differs = self._trainer, self._trainer.state, True
+        if self._paused_log is not None:
+            ends_epoch = (type(one).on_epoch_end is not TrainerCallback.on_epoch_end for one in self._callbacks.own)
+            differs = any(ends_epoch) or len(state.log_history) != self._paused_log
+        elif self._is_pausing() and self._epoch + 1 < state.num_train_epochs:
+            self._pause(self._epoch + 1)
+            differs = False
+        if self._votes.vote(insists=differs or has_best):
+            if has_best:
+                trainer._load_best_model()
+            self._save(FINISHED, is_result=True)
+        self._votes.park_if_asked()
+        if self._paused_log is not None and self._is_pausing():
+            self._autosave.warn(
+                f"train() has returned at step {state.global_step} of {state.max_steps}, and the same command "
+                "continues the training from there"
+            )
+        self._votes.withdraw()
+
+    def _save(self, epoch: int, *, is_result: bool = False) -> None:
         trainer, autosave, step = self._trainer, self._autosave, self._trainer.state.global_step
-        samples, sums = trainer.get_total_train_batch_size(trainer.args), trainer_files.checksums(trainer, autosave)
-        position = step, self._epoch, step - self._epoch_began_at
-        trainable = [parameter.requires_grad for parameter in trainer.model.parameters()]
         facts = Facts(
-            *position,
-            autosave.ranks,
-            samples,
-            self._settings,
-            sums,
-            trainable,
-            trainer.model.training,
-            self._makes_data,
+            step=step,
+            epoch=epoch,
+            steps_in_epoch=step - self._epoch_began_at if epoch == self._epoch else 0,
+            ranks=autosave.ranks,
+            samples=trainer.get_total_train_batch_size(trainer.args),
+            settings=self._point.settings,
+            checksums=trainer_files.checksums(trainer, autosave),
+            trainable=[parameter.requires_grad for parameter in trainer.model.parameters()],
+            is_training=trainer.model.training,
+            makes_data=self._makes_data,
+            has_own_state=self._find_own_state(),
+            has_paused=self._paused_log is not None and self._is_pausing(),
+            is_before_epoch=epoch == self._epoch + 1,
+            stoppers=self._callbacks.stoppers,
+            lost_best=self._lost_best,
         )
         writers = functools.partial(trainer_files.write, trainer), lambda _: self._state.collect(), self._state.write
         with Generators.now():
-            self._unchecked = autosave.save(
-                self._stage, self._earlier_steps + step, json.dumps(asdict(facts)), *writers
-            )
+            self._unchecked = autosave.save(self._point.stage, self._earlier_steps + step, facts.encode(), *writers)
         if self._unchecked:
             self._saved_step = step
-        else:
-            self._votes.park_if_asked()
+            return
+        if is_result:
+            self._votes.send(unsaved_result=self._votes.report.error)
+        self._votes.park_if_asked()
 
     def _restore(self, facts: Facts) -> None:
         trainer, autosave, self._resumed = self._trainer, self._autosave, None
@@ -203,15 +274,25 @@ class SavedLoop:
                 f"{trainer_files.described(trainer, wrong[0])}; if that folder is damaged, move it away, and otherwise "
                 "make the Trainer's subclass save and load them"
             )
+        trainer_files.drop_unsaved_state(trainer, facts.checksums)
         trainer.state.log_history[:] = self._log
         for group, loaded in zip(trainer.optimizer.param_groups, self._groups, strict=False):
             group.update(loaded)
         for parameter, is_trainable in zip(trainer.model.parameters(), facts.trainable, strict=True):
             parameter.requires_grad_(is_trainable)
         is_resized, losses = facts.ranks != autosave.ranks, list[str]()
-        differing = self._state.read(folder, facts.ranks, trainer.args.device, is_resized=is_resized)
+        stoppers = [one for one in trainer.callback_handler.callbacks if type(one).__name__ in facts.stoppers]
+        differing = self._state.read(
+            folder,
+            facts.ranks,
+            trainer.args.device,
+            is_resized=is_resized,
+            stoppers=stoppers if facts.has_paused and not self._point.is_over else None,
+        )
         self._state.report_losses(losses.append)
-        for text in dict.fromkeys(text for texts in self._votes.gather(losses) for text in texts):
-            autosave.warn(text)
+        if (missing := self._state.missing_files) and not self._point.is_over:
+            named = ", ".join(missing[:FILES_NAMED]) + ", ..." * (len(missing) > FILES_NAMED)
+            losses.append(f"the script's restored variables refer to files that are gone: {named}")
+        autosave.warn_of_any(losses)
         if differing := [path for path in differing if path not in FOR_LOGS]:
             autosave.warn(f"{listed(differing)} differed between the ranks, and cannot follow a change of their number")

@@ -2,22 +2,23 @@
 
 import functools
 import json
-import os
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from fractions import Fraction
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import transformers
 from packaging.version import Version
 from transformers import Trainer
-from transformers.trainer_utils import get_last_checkpoint
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import own_data
-from orch_integration_transformers.autosave.loop import Facts, SavedLoop
-from orch_integration_transformers.autosave.trainer_files import replaced
+from orch_integration_transformers.autosave import own_checkpoints, resume_point
+from orch_integration_transformers.autosave.facts import Facts
+from orch_integration_transformers.autosave.loop import SavedLoop
+from orch_integration_transformers.autosave.patches import replaced
 from orch_integration_transformers.unsupported_settings import check_version
 from orch_runtime.api.patches import Patch
 from orch_torchrun.api import Autosave
@@ -43,13 +44,20 @@ def install(autosave: Autosave) -> None:
     PATCH.set(Trainer, "train", train)
 
 
+class _Plan(NamedTuple):
+    """What a restart must know about a stage even if it has no save yet. The job's state keeps it."""
+
+    samples: int  # of a step
+    own_start: str | bool | None  # the script's `resume_from_checkpoint` when the job first reached the stage
+    has_own_state: bool = False  # which the script's own checkpoints lack
+
+
 class Stages:
     """The stages of one process. A restarted script runs them all again, and finished ones only load their result."""
 
     def __init__(self, autosave: Autosave) -> None:
         self._autosave, self._stage, self._earlier_steps = autosave, 0, 0
-        # Each stage's samples per step and own checkpoint. Before its first save, only the job's state has them.
-        self._plan: list[tuple[int, Any]] = json.loads(autosave.votes.order.inherited.plan or "[]")
+        self._plan = [_Plan(*one) for one in json.loads(autosave.votes.order.inherited.plan or "[]")]
         self._scale = Fraction(1)  # by which the previous stage's global batch differed from the script's
 
     def run(self, trainer: Any, frame: FrameType, own_start: Any, train: Callable[[Any], Any]) -> Any:
@@ -59,30 +67,34 @@ class Stages:
         plain call, so a restart must find the second call's saves in the first one.
         """
         autosave, stage, args, planned = self._autosave, self._stage, trainer.args, len(self._plan)
-        record, own_samples = autosave.newest(stage), trainer.get_total_train_batch_size(args)
-        facts = None if record is None else Facts(**json.loads(record.facts))
+        autosave.open()
+        asked = autosave.votes.gather(own_checkpoints.asked_for(own_start, args.output_dir))[0]
+        point = resume_point.find_save(autosave, trainer, stage, asked)
+        facts, own_samples = point.facts, trainer.get_total_train_batch_size(args)
         if stage == planned:
-            if own_start is True and facts is None and os.path.isdir(args.output_dir):  # only rank 0 creates it
-                own_start = get_last_checkpoint(args.output_dir) or True
-            own_start = own_start if own_start in (None, False, True) else str(own_start)
-            self._plan.append((int(own_samples * self._scale) if facts is None else facts.samples, own_start))
-        samples, own_start = self._plan[stage]
-        scale = Fraction(samples, own_samples)
-        accumulation = self._accumulation(trainer, samples, scale, facts)
+            samples = int(own_samples * self._scale) if facts is None else facts.samples
+            self._plan.append(_Plan(samples, asked or own_start is True or None))
+        plan = self._plan[stage]
+        if facts is None:
+            point = replace(point, start=plan.own_start)
+        if facts is not None or stage < planned:
+            point = resume_point.prefer_newer(autosave, point, asked, has_own_state=plan.has_own_state)
+        scale = Fraction(plan.samples, own_samples)
+        accumulation = self._accumulation(trainer, plan.samples, scale, facts)
         with replaced(args, gradient_accumulation_steps=accumulation):
-            loop = SavedLoop(autosave, trainer, frame, stage, self._earlier_steps)
+            loop = SavedLoop(autosave, trainer, frame, point, self._earlier_steps, self._note_own_state)
             try:
-                return (
-                    loop.run(train, own_start)
-                    if record is None or facts is None
-                    else loop.resume(train, record.name, facts)
-                )
+                return loop.run(train)
             finally:
                 if loop.has_begun:
                     self._stage, self._scale = stage + 1, scale
                     self._earlier_steps += trainer.state.global_step
                 else:
                     del self._plan[planned:]
+
+    def _note_own_state(self) -> None:
+        self._plan[self._stage] = self._plan[self._stage]._replace(has_own_state=True)
+        self._autosave.votes.send(plan=json.dumps(self._plan))
 
     def _accumulation(self, trainer: Any, samples: int, scale: Fraction, facts: Facts | None) -> int:
         """Return the micro-batches per rank that keep the global batch, or park so that the job takes other hosts."""

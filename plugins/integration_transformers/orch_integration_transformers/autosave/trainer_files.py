@@ -4,7 +4,7 @@ import contextlib
 import copy
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -14,42 +14,23 @@ from transformers import PreTrainedModel
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import has_length
 
-from orch_adapters import RankObjects, checksum_share, sample_checksum, scopes_of
-from orch_runtime.api.patches import Patch
+from orch_adapters import RankObjects, RankState, checksum_share, scopes_of
+from orch_integration_transformers.autosave import fsdp_shards
+from orch_integration_transformers.autosave.patches import replaced
 from orch_torchrun.api import Autosave
 
 #: Attributes that the Trainer restores, or that hold no state. `_last_loaded_step` describes vLLM's process.
 IGNORED = ("state", "control", "accelerator", "is_in_train", "current_gradient_accumulation_steps", "_last_loaded_step")
 DATA = ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_columns", "_train_batch_size")
-#: With these arguments a save is complete, is not pushed, and neither rotates other checkpoints nor becomes the best.
-PATCH = Patch(
-    "transformers.Trainer.*",
-    "transformers.PreTrainedModel.save_pretrained",
-    "transformers.trainer_callback.CallbackHandler.on_train_begin",
-    "torch.save",
-    "torch.optim.Optimizer._process_value_according_to_param_policy",
-    reason="Saves between two steps and loads that save exactly, only with --autosave and during train().",
+#: The Trainer's sums for its logs, and its notes on the present call. They do not affect the weights.
+BOOKKEEPING = re.compile(
+    r"_initial_\w+|_(tr|total)_loss\w*|_globalstep_last_logged|current_flos|_created_lr_scheduler|_mixed_mesh_grads"
+    r"|_trial|model\..*config\.dtype"
 )
+#: With these arguments a save is complete, is not pushed, and neither rotates other checkpoints nor becomes the best.
 WHILE_SAVING: dict[str, Any] = {"save_only_model": False, "save_on_each_node": False, "push_to_hub": False}
 WHILE_SAVING |= {"save_total_limit": None, "save_strategy": "no"}
-COMPARED = ("learning_rate", "lr_scheduler_type", "max_steps", "num_train_epochs", "optim", "seed", "weight_decay")
-TIMESTAMP = re.compile(r"(\d[-_:.T/ ]?){6,}")
 BUFFER_BYTES = 1 << 20  # larger buffers of the model, such as quantized weights, are left to the Trainer
-
-
-@contextlib.contextmanager
-def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Give an object, a class or a module other attributes during the block."""
-    before = {name: vars(owner)[name] for name in attributes.keys() & vars(owner).keys()}
-    for name, value in attributes.items():
-        PATCH.set(owner, name, value)
-    try:
-        yield
-    finally:
-        for name in attributes.keys() - before.keys():
-            delattr(owner, name)
-        for name, value in before.items():
-            setattr(owner, name, value)
 
 
 def checkpoint_in(folder: Path, step: int) -> Path:
@@ -80,6 +61,7 @@ def write(trainer: Any, folder: Path) -> None:
         replaced(trainer, create_model_card=lambda *_, **__: None),
         replaced(PreTrainedModel, save_pretrained=as_in_memory),
         replaced(torch, save=save),
+        fsdp_shards.saving(trainer),
     ):
         trainer._save_checkpoint(trainer.model_wrapped, None)
     if errors:
@@ -88,30 +70,21 @@ def write(trainer: Any, folder: Path) -> None:
         (checkpoint_in(folder, trainer.state.global_step) / "trainer_state.json").stat()
 
 
-def load_uncast(load: Callable[[str], None], checkpoint: str) -> None:
-    """Load an optimizer's state with its own dtypes. torch would round Adafactor's to those of bfloat16 weights."""
+def load(trainer: Any, plain: Callable[..., None], checkpoint: str, *args: Any, **options: Any) -> None:
+    """Call one of the Trainer's methods that load a checkpoint, so that it loads a save exactly."""
+    with fsdp_shards.loading(trainer, Path(checkpoint)), _uncast():
+        plain(checkpoint, *args, **options)
+
+
+def _uncast() -> contextlib.AbstractContextManager[None]:
+    """Keep the dtypes of a loaded optimizer's state. torch would round Adafactor's to those of bfloat16 weights."""
     plain = torch.optim.Optimizer._process_value_according_to_param_policy
 
     def place(parameter: torch.Tensor, value: torch.Tensor, *args: Any, **options: Any) -> torch.Tensor:
         cast = plain(parameter, value, *args, **options)
         return cast if cast.dtype == value.dtype else value.to(cast.device)
 
-    with replaced(torch.optim.Optimizer, _process_value_according_to_param_policy=staticmethod(place)):
-        load(checkpoint)
-
-
-def settings(trainer: Any) -> dict[str, str]:
-    """Return what tells one training from another, such as two folds. It runs none of the data set's transforms."""
-    data = trainer.train_dataset
-    length = len(data) if has_length(data) else 0
-    if length and hasattr(data, "with_format"):
-        rows = data.with_format(None)[[0, length // 2, length - 1]]
-    else:
-        rows = data.indices if isinstance(data, torch.utils.data.Subset) else data if type(data) is list else None
-    return {name: str(getattr(trainer.args, name)) for name in COMPARED} | {
-        "output_dir": TIMESTAMP.sub("", str(trainer.args.output_dir)),
-        "data set": f"{length} {sample_checksum(rows, 0)}",
-    }
+    return replaced(torch.optim.Optimizer, _process_value_according_to_param_policy=staticmethod(place))
 
 
 def checksums(trainer: Any, autosave: Autosave) -> dict[str, int]:
@@ -124,6 +97,14 @@ def checksums(trainer: Any, autosave: Autosave) -> dict[str, int]:
     }
     names = autosave.votes.gather([] if autosave.rank else [*shares])[0]
     return dict(zip(names, autosave.votes.reduce([shares.get(name, 0) for name in names], "SUM"), strict=True))
+
+
+def drop_unsaved_state(trainer: Any, saved: Mapping[str, int]) -> None:
+    """Remove the optimizer's state for parameters that have had no gradient yet, which FSDP's load makes up."""
+    with_state = {name.split(" ")[0] for name in saved if not name.endswith(" values")}
+    for index, parameter in enumerate(_optimized(trainer) if trainer.is_fsdp_enabled and with_state else ()):
+        if str(index) not in with_state:
+            trainer.optimizer.state.pop(parameter, None)
 
 
 def described(trainer: Any, name: str) -> str:
@@ -154,6 +135,14 @@ def script_objects(trainer: Any, frame: FrameType) -> RankObjects:
     )
     objects.add_modules_of([trainer, model, *callbacks])
     return objects
+
+
+def lacks_state(trainer: Any, state: RankState) -> bool:
+    """Return whether the Trainer's checkpoint lacks some of the script's state, or the position in a stream."""
+    return not has_length(trainer.train_dataset) or not all(
+        path[:2] == ("", "trainer") and BOOKKEEPING.fullmatch(".".join(map(str, path[2:])))
+        for path in state.changed_paths()
+    )
 
 
 def _optimized(trainer: Any) -> list[torch.Tensor]:

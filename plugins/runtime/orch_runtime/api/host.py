@@ -8,6 +8,7 @@ from orch_runtime.local.proc import STATE as STAT_STATE
 from orch_runtime.local.proc import fields as stat_fields
 from orch_runtime.local.proc import is_ending
 from orch_runtime.local.proc import marked as marked_processes
+from orch_runtime.local.proc import namespace as pid_namespace
 from orch_runtime.local.proc import state as process_state
 from orch_runtime.local.proc import threads as process_threads
 from orch_runtime.local.script_location import VARIABLE as SCRIPT_COPY_VARIABLE

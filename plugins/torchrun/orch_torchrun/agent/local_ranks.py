@@ -11,6 +11,7 @@ import secrets
 import signal
 import time
 from dataclasses import replace
+from pathlib import Path
 
 from orch_core import telemetry
 from orch_core.contracts.cluster_state import ClusterState, Failure
@@ -35,13 +36,13 @@ from orch_torchrun.agent.path_search import PathSearch
 from orch_torchrun.agent.probes import Probes
 from orch_torchrun.agent.stores import Stores
 from orch_torchrun.agent.weight_history import WeightHistory
+from orch_torchrun.heartbeats import Heartbeat, identity_of
 from orch_torchrun.reports import HostReport, SaveReport, SaveVote
-from orch_torchrun.settings import settings_of
+from orch_torchrun.settings import reporting_s, settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
 PATIENCE = 10.0  # with the fork server: all ranks are forked at once, and one cold start would delay them all
 HOLD_S = 0.5  # a signal for all of a host's processes may reach the agent after the ranks have exited with code 0
-REPORTING_S = 1.0  # the end of the grace period is left for reporting a save that has taken too long
 AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
 
 
@@ -60,6 +61,7 @@ class LocalRanks:
         self._seen, self._cut_off = 0, CutOff(max(self._settings.patience_s, self._settings.keep_alive_s))
         self._probes = Probes(host.reporter.agent, self._settings.keep_alive_s)
         self._search = PathSearch(host.reporter.agent)
+        self._heartbeat = Heartbeat(Path(self._settings.autosave), identity_of(host.job), host.job.spec.name)
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
         self._saves_until: float | None = None  # the deadline of the last save of `_seen`, once that is requested
         self._signal: int = signal.SIGTERM
@@ -111,6 +113,9 @@ class LocalRanks:
         cluster_state, dues = self._own(situation.cluster_state), [self._held_until if now < self._held_until else None]
         self._kill_if_cut_off(situation)
         continues = situation.intent is Intent.RUN and not (cluster_state is not None and cluster_state.is_ending)
+        self._heartbeat.is_ending = not continues
+        if cluster_state is not None and cluster_state.status.final and not self.busy:
+            self._heartbeat.close()
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if generation is not None and generation.number > self._seen and not self.busy:
             self._enter(generation, starts=continues)
@@ -132,6 +137,7 @@ class LocalRanks:
     def close(self) -> None:
         if self._local is not None:
             self._local.close()
+        self._heartbeat.close()
         self._probes.follow(None)
         self._stores.close()
         if self._fork_server is not None:
@@ -191,6 +197,8 @@ class LocalRanks:
             self._local = LocalGeneration(
                 self._host, generation, member, self._fork_server, self.journals, self._history
             )
+            if self._settings.autosave:
+                self._heartbeat.start()
             self._local.start(self._variables, self._logs)
 
     def _is_me(self, member: Member) -> bool:
@@ -216,7 +224,7 @@ class LocalRanks:
         ending, grace_s = generation.ending, self._host.job.spec.grace_s
         if self._local.can_save and (ending is None or ending.allows_save):
             self._local.set_counter(counters.AGENT_VOTE, SaveVote.LEAVE)
-            self._saves_until = self._saves_until or (situation.until or now + grace_s) - min(REPORTING_S, grace_s / 4)
+            self._saves_until = self._saves_until or (situation.until or now + grace_s) - reporting_s(grace_s)
             if now < self._saves_until:
                 return self._saves_until
         if self._saves_until is not None and not self._local.group.is_ending and self._local.has_unsaved_steps:

@@ -5,15 +5,17 @@ import functools
 import json
 import math
 import os
-import secrets
 import shlex
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
 from orch_core import plugins
 from orch_core.filesystem import write_atomically
+from orch_torchrun.heartbeats import identity_of
 from orch_torchrun.process import sigterm
+from orch_torchrun.process.claims import Claims, Taken
 from orch_torchrun.process.save_folder import NEXT, Record, SaveFolder, age_of
 from orch_torchrun.process.save_votes import SaveVotes
 
@@ -31,10 +33,13 @@ class Autosave:
     def __init__(self, votes: SaveVotes, path: Path) -> None:
         spec = votes.job.spec
         self.votes, self.path, self.rank, self.ranks = votes, path, votes.order.rank, votes.order.world_size
-        self._folder, self._start = SaveFolder(path), 0
+        self._folder = SaveFolder(path)
+        self._claims = Claims(self._folder, identity_of(votes.job))  # only rank 0 uses them
+        self._start, self._own_starts = 0, set[int]()
         self._command = (os.path.basename(spec.script), *spec.args)
         self._code = "" if spec.code is None else spec.code.digest
-        self._newest: dict[int, Record] = {}  # by stage, when the generation began
+        self._records: list[Record] = []  # when the generation began, oldest first
+        self._newest: dict[int, str] = {}  # the names of the saves, by stage
 
     def install(self, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Call each framework's adapter once the script has imported that framework."""
@@ -55,10 +60,29 @@ class Autosave:
 
     def warn(self, text: str) -> None:
         """Add a warning to the job's output and summary."""
-        self.votes.send(warnings=(*self.votes.report.warnings, text))
+        if text not in self.votes.report.warnings:
+            self.votes.send(warnings=(*self.votes.report.warnings, text))
 
-    def newest(self, stage: int) -> Record | None:
-        """Return the save from which one of the script's trainings continues, or None if it begins."""
+    def warn_of_any(self, texts: list[str]) -> None:
+        """Add the warnings that any of the ranks has."""
+        for text in [text for own in self.votes.gather(texts) for text in own]:
+            self.warn(text)
+
+    def announce(self, text: str) -> None:
+        """Add a line to the job's output."""
+        if self.rank == 0:
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+    def is_own(self, record: Record) -> bool:
+        """Return whether this job has written a save, and not an earlier one."""
+        return age_of(record.name)[0] in self._own_starts
+
+    def is_overtaken(self, record: Record) -> bool:
+        """Return whether an earlier training of the script has advanced since a save was written."""
+        return any(age_of(name) > age_of(record.name) for stage, name in self._newest.items() if stage < record.stage)
+
+    def open(self) -> None:
+        """Claim the folder for this job and read its saves, unless that has been done."""
         if not self.votes.has_group:
             self.refuse("the script's ranks have no common process group; on CPUs, set use_cpu=True")
         if not self._start:
@@ -67,7 +91,10 @@ class Autosave:
                 self._open()
             except _RankFailed as error:
                 self.refuse(f"{self.path} cannot be used: {error}")
-        return self._newest.get(stage)
+
+    def records(self, stage: int) -> list[Record]:
+        """Return the saves from which one of the script's trainings can continue, oldest first."""
+        return [record for record in self._records if record.stage == stage]
 
     def save(self, stage: int, step: int, facts: str, *writers: Callable[[Path], object]) -> str:
         """Let each writer add to a new save, commit it, and return its name. A failure is reported, and gives "".
@@ -76,7 +103,9 @@ class Autosave:
         """
         votes, folder = self.votes, self._folder
         name = f"{self._start}.{votes.report.attempts}-step-{step:09d}-{votes.order.generation}"
+        self.warn_of_any(votes.tracker_errors.messages)
         try:
+            self._on_first(self._claims.check)
             self._on_first(lambda: folder.create(name))
             for write in writers:
                 self._on_all(functools.partial(write, self.path / name))
@@ -87,6 +116,7 @@ class Autosave:
             self._on_first(lambda: folder.delete(name))
             votes.attempted(error=str(error))
             return ""
+        self._newest[stage] = name
         votes.attempted(name)
         return name
 
@@ -116,14 +146,16 @@ class Autosave:
                 )
 
     def _open(self) -> None:
-        token, self._command, self._code = self.votes.gather((secrets.token_hex(8), self._command, self._code))[0]
-        self._start = self._on_first(lambda: self._folder.claim(token))
-        if not all(seen := self._on_all(lambda: self._folder.has_claim(self._start, token))):
+        self._command, self._code = self.votes.gather((self._command, self._code))[0]
+        claims = self._claims
+        token, self._start, self._own_starts = self._on_first(lambda: (claims.claim(), claims.start, claims.own))
+        if not all(seen := self._on_all((self.path / token).exists)):
             self.refuse(
                 f"rank {seen.index(False)} does not see rank 0's {self.path}; choose a folder that all hosts share"
             )
-        records, damaged = self._on_first(self._folder.records)
-        self._newest, newest = {one.stage: one for one in records}, records[-1].name if records else ""
+        found, damaged = self._on_first(self._folder.records)
+        records = self._records = self._on_first(lambda: [one for one in found if claims.accepts(one.name)])
+        self._newest, newest = {one.stage: one.name for one in records}, records[-1].name if records else ""
         if records and records[-1].command != self._command:
             self.refuse(f"{self.path} has the saves of `{shlex.join(records[-1].command)}`; choose another folder")
         lost = max([self.votes.order.inherited.newest_save, *damaged], key=age_of)
@@ -144,6 +176,8 @@ class Autosave:
         result, failure = None, ""
         try:
             result = act()
+        except Taken as error:
+            self.refuse(f"{self.path} {error}")
         except (Exception, CheckpointException) as error:  # noqa: BLE001 - each library has its own for a full disk
             cause = next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
             failure = f"rank {self.rank} raised {type(cause).__name__}: {str(cause).strip()[:ERROR_SHOWN]}"

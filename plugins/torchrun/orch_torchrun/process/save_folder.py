@@ -2,7 +2,8 @@
 
 ::
 
-    starts/N                  claimed by each generation of each job, in ascending order
+    starts/N                  see `claims`
+    live/                     see `heartbeats`
     N.SERIAL-step-STEP-VIEW/  a save of start N
       orch-owner              the folder's own name, so a copy is not taken for a save
       orch-record.json        written last: the save is complete
@@ -10,7 +11,8 @@
 
 Saves are ordered by start and serial, and nothing is ever overwritten. A rank 0 that was paused while the job moved on
 can therefore only complete a save that is valid, and older than all of later starts. It deletes only saves that are
-older than its own previous one, from which the others have resumed. So neither a lock nor a leader is needed.
+older than its own previous one, from which the others have resumed. So the generations of a job need
+neither a lock nor a leader.
 """
 
 import contextlib
@@ -18,7 +20,6 @@ import os
 import re
 import shutil
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 from typing import Literal
 
@@ -56,24 +57,15 @@ class SaveFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def claim(self, token: str) -> int:
-        """Return a start number that is higher than all earlier ones, and write `token` for :meth:`has_claim`."""
-        (starts := self.path / "starts").mkdir(parents=True, exist_ok=True)
-        used = [int(name) for name in os.listdir(starts) if name.isdecimal()] + [age_of(n)[0] for n in self._names()]
-        for start in count(max(used, default=0) + 1):
-            with contextlib.suppress(FileExistsError):
-                (starts / str(start)).mkdir()
-                break
-        (starts / str(start) / token).touch()
-        return start
-
-    def has_claim(self, start: int, token: str) -> bool:
-        return (self.path / "starts" / str(start) / token).exists()
+    def names(self) -> list[str]:
+        """Return the names of the subfolders that may be saves, oldest first."""
+        names = [name for name in os.listdir(self.path) if age_of(name) and not (self.path / name).is_symlink()]
+        return sorted(names, key=age_of)
 
     def records(self) -> tuple[list[Record], list[str]]:
         """Return the records of the usable saves and the names of the damaged ones, oldest first."""
         usable, damaged = [], []
-        for name in self._names():
+        for name in self.names():
             if (self.path / name / RECORD).exists() and self._has_mark(name, OWNER):
                 if (record := self._read(name)) is not None and record.files.items() <= self.sizes(name).items():
                     usable.append(record)
@@ -83,7 +75,7 @@ class SaveFolder:
 
     def create(self, name: str) -> None:
         """Create the folder of a save, after making room by deleting earlier ones that were never completed."""
-        for other in self._names():
+        for other in self.names():
             if age_of(other) > age_of(name) and self._has_mark(other, OWNER):
                 raise OSError(f"another job has started to save in {self.path}: give each job its own folder")
             if not (self.path / other / RECORD).exists() or self._has_mark(other, DELETING):
@@ -131,10 +123,6 @@ class SaveFolder:
                     (root / file).unlink(missing_ok=True)
                 for folder, _, _ in os.walk(root, topdown=False):
                     os.rmdir(folder)
-
-    def _names(self) -> list[str]:
-        names = [name for name in os.listdir(self.path) if age_of(name) and not (self.path / name).is_symlink()]
-        return sorted(names, key=age_of)
 
     def _has_mark(self, name: str, mark: str) -> bool:
         try:

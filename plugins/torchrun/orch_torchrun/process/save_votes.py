@@ -21,6 +21,7 @@ from orch_runtime.api.host import attach
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.sigterm import Deferral
+from orch_torchrun.process.tracker_errors import TrackerErrors
 from orch_torchrun.reports import SaveReport, SaveVote
 from orch_torchrun.settings import settings_of
 
@@ -50,6 +51,7 @@ class SaveVotes:
         self.order, self.job, self.report = order, job, SaveReport()
         self._settings, self._sigterm = settings_of(job.spec), Deferral()
         self._shared: memoryview[Any] = memoryview(attach(order.counters, counters.SIZE)).cast("d")
+        self.tracker_errors = TrackerErrors(self.has_notice)
         self._result, self._request = SaveVote.TRAIN, 0  # the newest vote's result
         self._failures = 0  # the number of consecutive failed saves
         self._next_save_at = math.inf
@@ -76,6 +78,10 @@ class SaveVotes:
         """Return whether this rank takes part in votes. Its forked processes may ask, too."""
         return bool(self._shared[counters.CAN_SAVE])
 
+    def has_notice(self) -> bool:
+        """Return whether this rank will vote for a last save."""
+        return self.can_save() and (self._sigterm.has_arrived or self._shared[counters.AGENT_VOTE] == SaveVote.LEAVE)
+
     def vote(self, *, insists: bool = False) -> bool:
         """Vote with all ranks, and return whether any rank requests a save now.
 
@@ -87,6 +93,7 @@ class SaveVotes:
             self._schedule()
             self.send(can_save=True)
         self._shared[counters.HAS_VOTED] = 1
+        self.tracker_errors.guard_wandb()
         vote, is_due = int(self._shared[counters.AGENT_VOTE]), insists or time.monotonic() >= self._next_save_at
         if self._sigterm.has_arrived:
             vote = SaveVote.LEAVE

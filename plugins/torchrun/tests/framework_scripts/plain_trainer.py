@@ -1,10 +1,14 @@
-"""A script that calls `trainer.train()` and never resumes. Its arguments name features that make a resume hard."""
+"""A script that calls `trainer.train()`. Its arguments name features that make a resume hard.
+
+SETTINGS has further training arguments as JSON, and STEPS_ALLOWED the steps after which the feature "chain" stops.
+"""
 
 import copy
 import itertools
 import json
 import os
 import sys
+import time
 from pathlib import Path
 
 import disturbances
@@ -12,6 +16,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from accelerate import state as accelerate_state
+from transformers.trainer_utils import get_last_checkpoint
 
 FEATURES = {*sys.argv[1:]}
 TOKENS = torch.randint(2, 64, (48, 6), generator=torch.Generator().manual_seed(1))
@@ -66,6 +71,33 @@ class Schedule(transformers.TrainerCallback):
             model.lm_head.requires_grad_(False)
 
 
+class Chain(transformers.TrainerCallback):
+    """Stops the training as before a time limit."""
+
+    def __init__(self):
+        self.steps = 0
+
+    def on_step_end(self, args, state, control, **_):
+        self.steps += 1
+        control.should_training_stop |= self.steps >= int(os.environ.get("STEPS_ALLOWED", "99"))
+
+
+class Tracker(transformers.TrainerCallback):
+    """Has a clock and a file, and loses its connection at a notice."""
+
+    def on_train_begin(self, args, state, control, **_):
+        self.began, self.deadline, self.pid = time.time(), time.monotonic() + 3600, os.getpid()
+        os.environ["BEGUN"] = repr((self.began, self.deadline, self.pid))
+
+    def on_step_end(self, args, state, control, **_):
+        assert os.environ["BEGUN"] == repr((self.began, self.deadline, self.pid))
+        if state.global_step == 1:
+            self.file = "notes.txt"
+            Path(self.file).touch()
+        if os.path.exists(f"notice:{disturbances.RANK}:{state.global_step}"):
+            raise ConnectionResetError("Connection lost")
+
+
 class Subclass(transformers.Trainer):
     passes, unseen = 0, itertools.count()
 
@@ -73,8 +105,13 @@ class Subclass(transformers.Trainer):
         result = super().compute_loss(model, inputs, *args, **options)
         if not model.training:
             return result
-        self.passes += 1
+        if "stateless" not in FEATURES:
+            self.passes += 1
         return result * (1 + self.passes * ("counter" in FEATURES) + next(self.unseen) * ("hidden" in FEATURES))
+
+    def _save_scaler(self, folder):
+        if "unsavable" in FEATURES and "-step-000000012" in folder:
+            raise OSError("the disk is full")
 
     def _load_optimizer_and_scheduler(self, checkpoint):
         if "forgetful" not in FEATURES:
@@ -114,11 +151,15 @@ def make_model():
     model = transformers.AutoModelForCausalLM.from_pretrained(
         "base", dtype=torch.bfloat16 if "adafactor" in FEATURES else None
     )
+    if "unused" in FEATURES:
+        model.unused = torch.nn.Linear(2, 2)
     if "lora" not in FEATURES:
         return model
     import peft
 
-    return peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"))
+    model = peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"))
+    model.get_base_model().model.norm.requires_grad_("norm" in FEATURES)
+    return model
 
 
 def make_trainer(model, stage):
@@ -126,9 +167,11 @@ def make_trainer(model, stage):
     settings |= {"learning_rate": 0.01, "logging_steps": 4, "use_cpu": True, "disable_tqdm": True, "report_to": "none"}
     for feature in filter(FEATURES.__contains__, SETTINGS):
         settings |= SETTINGS[feature]
+    settings |= json.loads(os.environ.get("SETTINGS", "{}"))
     callbacks = [Disturb(12 * stage), *[Anchor()] * ("anchor" in FEATURES), *[Schedule()] * ("schedule" in FEATURES)]
     callbacks += [transformers.EarlyStoppingCallback(9, 100.0)] * ("early" in FEATURES)
     callbacks += [transformers.EarlyStoppingCallback(1)] * ("impatient" in FEATURES)
+    callbacks += [Chain(), Tracker()] * ("chain" in FEATURES)
     if "grpo" not in FEATURES:
         args, data = transformers.TrainingArguments("output", **settings), Stream() if "stream" in FEATURES else ROWS
         return Subclass(model, args, collate, data, ROWS[:4], callbacks=callbacks)
@@ -148,8 +191,9 @@ def make_trainer(model, stage):
 
 
 def train(trainer):
+    own = get_last_checkpoint("output") if "resumes" in FEATURES and os.path.isdir("output") else None
     try:
-        trainer.train(resume_from_checkpoint="fallback" in FEATURES)
+        trainer.train(resume_from_checkpoint=own or "fallback" in FEATURES)
     except (ValueError, FileNotFoundError):  # only rank 0 creates the folder
         if "fallback" not in FEATURES:
             raise

@@ -1,0 +1,50 @@
+"""The Trainer's callbacks under `--autosave`: which of them stop a training, and which of their errors do not count."""
+
+import copy
+from typing import Any
+
+from transformers import EarlyStoppingCallback
+
+from orch_torchrun.api import Autosave
+
+
+class CallbackWatch:
+    """The observer of one training's callbacks."""
+
+    def __init__(self, autosave: Autosave, handler: Any) -> None:
+        self._errors, self._handler = autosave.votes.tracker_errors, handler
+        self.stoppers: list[str] = []  # the classes of the callbacks that have asked for the end
+
+    @property
+    def own(self) -> list[Any]:
+        """The callbacks that are not part of transformers."""
+        return [one for one in self._handler.callbacks if not type(one).__module__.startswith("transformers.")]
+
+    @property
+    def has_stopped_early(self) -> bool:
+        """Whether early stopping has decided that the training is over."""
+        return any(
+            one.early_stopping_patience_counter >= max(1, one.early_stopping_patience)
+            for one in self._handler.callbacks
+            if isinstance(one, EarlyStoppingCallback)
+        )
+
+    def call_event(self, event: str, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        """Do what the handler's method of this name does, for one callback at a time."""
+        for callback in self._handler.callbacks:
+            single, was_stopping, name = copy.copy(self._handler), control.should_training_stop, type(callback).__name__
+            single.callbacks = [callback]
+            try:
+                control = type(single).call_event(single, event, args, state, control, **options)
+            except Exception as error:
+                if not (_is_of_tracker(callback, event, error) and self._errors.excuse(name, error)):
+                    raise
+            if control.should_training_stop and not was_stopping:
+                self.stoppers.append(name)
+        return control
+
+
+def _is_of_tracker(callback: Any, event: str, error: Exception) -> bool:
+    """Return whether an error only concerns logging. After any other one, the state may not be fit to be saved."""
+    is_integration = any(kind.__module__.startswith("transformers.integrations.") for kind in type(callback).__mro__)
+    return is_integration or event == "on_log" or isinstance(error, ConnectionError | EOFError)

@@ -1,0 +1,40 @@
+"""The temporary changes that `--autosave` makes to the Trainer and its libraries."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from orch_runtime.api.patches import Patch
+
+PATCH = Patch(
+    "transformers.Trainer.*",
+    "transformers.PreTrainedModel.save_pretrained",
+    "transformers.trainer_callback.CallbackHandler.*",
+    "accelerate.utils.FullyShardedDataParallelPlugin.{state_dict_type,state_dict_config,optim_state_dict_config}",
+    "accelerate.utils.fsdp_utils._get_model_state_dict",
+    "torch.distributed.checkpoint.default_planner.DefaultLoadPlanner.__init__",
+    "torch.save",
+    "torch.optim.Optimizer._process_value_according_to_param_policy",
+    reason="Saves between two steps and loads that save exactly, only with --autosave and during train().",
+)
+
+
+@contextlib.contextmanager
+def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+    """Give an object, a class or a module other attributes during the block."""
+    before = {name: vars(owner)[name] for name in attributes.keys() & vars(owner).keys()}
+    for name, value in attributes.items():
+        PATCH.set(owner, name, value)
+    try:
+        yield
+    finally:
+        for name in attributes.keys() - before.keys():
+            delattr(owner, name)
+        for name, value in before.items():
+            setattr(owner, name, value)
+
+
+def wrapped(owner: Any, **wrappers: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which functions are replaced with wrappers, whose first argument is the plain function."""
+    return replaced(owner, **{name: functools.partial(one, getattr(owner, name)) for name, one in wrappers.items()})

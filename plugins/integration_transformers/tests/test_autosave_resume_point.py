@@ -1,0 +1,140 @@
+"""Tests of which settings tell two trainings apart, and which checkpoint a call of `train` continues from."""
+
+import dataclasses
+import json
+from types import SimpleNamespace
+
+import pytest
+import torch
+from transformers import TrainingArguments
+
+from orch_integration_transformers.autosave import compared_settings, own_checkpoints, resume_point
+from orch_integration_transformers.autosave.facts import FINISHED, Facts
+
+
+@dataclasses.dataclass
+class OwnArguments(TrainingArguments):
+    deadline: float = 0.0
+
+
+class Refused(Exception):
+    pass
+
+
+class Saves:
+    """The part of `Autosave` that the choice needs, on one rank, with the given saves of an earlier job."""
+
+    ranks = 1
+
+    def __init__(self, path, *saves, is_own=False, is_overtaken=False):
+        self.path, self.warnings, self.votes = path, [], SimpleNamespace(gather=lambda value: [value])
+        records = [SimpleNamespace(name=f"save-{index}", facts=one.encode()) for index, one in enumerate(saves)]
+        self.records, self.warn = lambda _: records, self.warnings.append
+        self.is_own, self.is_overtaken = lambda _: is_own, lambda _: is_overtaken
+
+    def refuse(self, why):
+        raise Refused(why)
+
+
+def trainer(**settings):
+    args = OwnArguments(**{"output_dir": "out", "use_cpu": True, "report_to": "none"} | settings)
+    return SimpleNamespace(args=args, train_dataset=[1, 2])
+
+
+def facts(step=5, epoch=0, ranks=1, **fields):
+    return Facts(step, epoch, step, ranks, 8, compared_settings.describe(trainer()), {}, [], True, **fields)
+
+
+def outcome(saves, asked=None, **settings):
+    try:
+        resume_point.find_save(saves, trainer(**settings), 0, asked)
+    except Refused:
+        return "refused"
+    return "warned" if any("another" in text for text in saves.warnings) else "accepted"
+
+
+def checkpoint(folder, step, **state):
+    (path := folder / f"checkpoint-{step}").mkdir()
+    for name in ("model.safetensors", "scheduler.pt", "rng_state.pth"):
+        torch.save({}, path / name)
+    (path / "trainer_state.json").write_text(json.dumps({"global_step": step, "max_steps": 12} | state))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("settings", "unfinished", "finished"),
+    [
+        ({"run_name": "second", "logging_steps": 3, "hub_token": "secret", "ddp_timeout": 5}, "accepted", "accepted"),
+        ({"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2}, "accepted", "accepted"),
+        ({"save_steps": 7, "dataloader_num_workers": 2, "per_device_eval_batch_size": 1}, "warned", "warned"),
+        ({"output_dir": "elsewhere"}, "warned", "refused"),
+        ({"deadline": 1.0}, "warned", "refused"),
+        ({"per_device_train_batch_size": 4}, "refused", "refused"),
+        ({"lr_scheduler_kwargs": {"power": 2}}, "refused", "refused"),
+        ({"data_seed": 1}, "refused", "refused"),
+    ],
+)
+def test_another_job_takes_a_save_unless_a_setting_defines_another_training(tmp_path, settings, unfinished, finished):
+    assert outcome(Saves(tmp_path, facts()), **settings) == unfinished
+    assert outcome(Saves(tmp_path, facts(epoch=FINISHED)), **settings) == finished
+
+
+def test_a_changed_setting_is_only_named_if_the_training_is_known_to_be_the_same_or_has_other_ranks(tmp_path):
+    assert outcome(Saves(tmp_path, facts(), is_own=True), max_steps=9) == "warned"
+    assert outcome(Saves(tmp_path, facts(ranks=2)), max_steps=9) == "warned"
+    assert outcome(Saves(tmp_path, facts()), "out/checkpoint-3", max_steps=9) == "warned"
+    assert outcome(Saves(tmp_path, facts()), "base/checkpoint-3", max_steps=9) == "refused"
+    assert outcome(Saves(tmp_path, facts()), "b/checkpoint-3", max_steps=9, output_dir="b") == "refused"
+
+
+@pytest.mark.parametrize(("is_own", "wanted"), [(True, ("save-1", True)), (False, ("save-0", False))])
+def test_a_paused_training_is_over_only_for_the_job_that_has_paused_it(tmp_path, is_own, wanted):
+    saves = Saves(tmp_path, facts(has_paused=True), facts(epoch=FINISHED, has_paused=True), is_own=is_own)
+    point = resume_point.find_save(saves, trainer(), 0, None)
+    assert (point.save, point.is_over) == wanted
+
+
+@pytest.mark.parametrize(
+    ("epoch", "asked", "save"), [(FINISHED, None, ""), (FINISHED, "x", "save-0"), (0, None, "save-0")]
+)
+def test_a_result_that_an_earlier_training_has_overtaken_is_computed_again(tmp_path, epoch, asked, save):
+    saves = Saves(tmp_path, facts(epoch=epoch, has_paused=False), is_overtaken=True)
+    assert resume_point.find_save(saves, trainer(), 1, asked).save == save
+    assert "has advanced" in saves.warnings[0]
+
+
+@pytest.mark.parametrize(("step", "has_own_state", "is_taken"), [(5, True, False), (6, False, True), (6, True, True)])
+def test_the_scripts_checkpoint_is_taken_if_newer_and_lost_state_is_named(tmp_path, step, has_own_state, is_taken):
+    saves, asked = Saves(tmp_path, facts(has_own_state=has_own_state)), str(checkpoint(tmp_path, step))
+    point = resume_point.find_save(saves, trainer(), 0, asked)
+    assert (resume_point.prefer_newer(saves, point, asked, has_own_state=False).start == asked) == is_taken
+    assert len(saves.warnings) == (is_taken and has_own_state)
+
+
+@pytest.mark.parametrize("torn", ["trainer_state.json", "rng_state.pth", "scheduler.pt"])
+def test_a_torn_checkpoint_gives_way_to_the_one_before_it(tmp_path, torn):
+    _, before, asked, _ = (checkpoint(tmp_path, step) for step in (2, 9, 10, 11))
+    (asked / torn).write_bytes((asked / torn).read_bytes()[:20])
+    assert own_checkpoints.find_complete(str(asked), 1) == (str(before), 9, False)
+
+
+def test_no_step_follows_an_early_stop_unless_the_job_has_begun_there(tmp_path):
+    stopper = {"args": {"early_stopping_patience": 2}, "attributes": {"early_stopping_patience_counter": 2}}
+    asked = str(checkpoint(tmp_path, 4, stateful_callbacks={"EarlyStoppingCallback": stopper}))
+    points = [resume_point.ResumePoint(0, {}, first_start) for first_start in (None, asked)]
+    chosen = [resume_point.prefer_newer(Saves(tmp_path), one, asked, has_own_state=False) for one in points]
+    assert [(one.start, one.is_over) for one in chosen] == [(asked, True), (asked, False)]
+
+
+@pytest.mark.parametrize(("step", "save"), [(5, ""), (12, "save-0")])
+def test_a_script_resumes_by_itself_a_training_that_an_earlier_release_has_closed_midway(tmp_path, step, save):
+    (tmp_path / "save-0").mkdir()
+    checkpoint(tmp_path / "save-0", step)
+    assert resume_point.find_save(Saves(tmp_path, facts(step, FINISHED)), trainer(), 0, "out/x").save == save
+
+
+def test_a_best_checkpoint_without_its_model_counts_as_lost(tmp_path):
+    start = str(checkpoint(tmp_path, 4, best_model_checkpoint=str(best := checkpoint(tmp_path, 2))))
+    assert own_checkpoints.lost_best(start) == ""
+    (best / "model.safetensors").unlink()
+    assert own_checkpoints.lost_best(start) == str(best)
