@@ -14,9 +14,12 @@ from orch_testing.live import LiveJob
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 DIES = """
-import os, signal, torch
+import os, signal, time, torch
 import orch_core as orch
 
+# A replacement that is catching up when its source dies has to leave again, which would be a third recovery.
+while os.environ["ORCH_WORKER"] in ("w1.2", "w2.2") and not os.path.exists("past the deaths"):
+    time.sleep(0.05)
 run = orch.init()
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -30,6 +33,8 @@ for epoch in run.epochs(5):
         optimizer.zero_grad()
         model(x).mean().backward()
         optimizer.step()
+        if run.step == 42:
+            open("past the deaths", "w").close()
 """
 
 pytestmark = pytest.mark.live
