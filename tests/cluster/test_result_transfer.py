@@ -225,3 +225,15 @@ def test_a_notification_from_a_host_says_that_the_results_have_not_arrived_yet(l
     job = replace(job, spec=replace(SPEC, cluster=ClusterSpec("ssh")))
     assert describe_end(lab.root, job, lab.summary()).summary.warnings == ("no checkpoint of step 60 is known",)
     assert describe_end(lab.root, job, lab.summary(final_checkpoint="/job/NAME")).summary.warnings == ()
+
+
+def test_the_submitting_host_listens_anew_when_it_has_lost_its_address(lab):
+    peers, before = ["127.0.0.1:1"], lab.receiver.address
+    lab.receiver.follow_host(peers)
+    assert lab.receiver.address == before
+    lab.receiver.address = "192.0.2.1:7000"  # reserved for documentation, so it cannot be bound
+    lab.receiver.follow_host(peers)
+    assert lab.receiver.address.startswith("127.0.0.1:")
+    lab.host("h")[1].save("model.pt", 1, 1)
+    lab.sender("h").finish()
+    assert torch.load(lab.root / "project" / "model.pt") == 1

@@ -19,6 +19,7 @@ import torch
 import kubelet
 from cluster import Cluster
 from control_plane import PROGRAMS, ControlPlane
+from orch_runtime.checkpoints import tensor_pool
 from orch_testing.netns import Hosts, why_not
 from ray_cluster import RayCluster
 from ssh_servers import SSHD, start_servers
@@ -202,6 +203,10 @@ def test_the_state_outlives_the_hosts_after_a_stop_a_preemption_a_failure_and_th
         assert site.export("best")[0] == 4
         step, weights = site.export()
         torch.testing.assert_close(torch.load(site.saved_files / "model.pt"), weights, rtol=0, atol=0)
+    pooled = [
+        tensor_pool.sha256_of(f"{tensor_pool.POOL}{one.name}") for one in site.home.glob("*/checkpoints/tensors/*")
+    ]
+    assert len({*pooled}) == len(pooled) >= (store == "folder"), "each frozen tensor is stored once"
     if launcher in ("scratch", "kubernetes"):
         assert "of another experiment" in [one.read_text("latin-1") for one in site.home.glob("*/replaced/*/model.pt")]
     (alone := tmp_path / "alone").mkdir()
@@ -232,3 +237,24 @@ def test_pods_keep_the_results_for_a_submitting_host_that_has_lost_its_agent(tmp
         assert (summary["status"], summary["warnings"]) == ("stopped" if command == "stop" else "finished", []), said
         assert site.export()[0] >= (step if command == "stop" else STEPS)
         assert command == "stop" or (site.project / "model.pt").exists()
+
+
+@pytest.mark.thorough
+@pytest.mark.real_timeouts
+@pytest.mark.skipif(not IS_INSTALLED["kubernetes"], reason="kubernetes is not installed")
+def test_the_results_follow_a_submitting_host_to_another_address(tmp_path, monkeypatch):
+    with Site("kubernetes", tmp_path, monkeypatch) as site:
+        job = site.job
+        job.start_script(*site.on, "--workers", "2", "--detach", "train.py", str(site.signals))
+        assert job.end() == 0, job.output()
+        site.trains_beyond(12)
+        job.wait_for(lambda now: now["survives"] == 1)
+        os.kill(job.agent_pid(), signal.SIGKILL)
+        job.move_to(site.hosts["s3"])
+        job.attach()
+        job.wait_for(
+            lambda now: any(one["address"].startswith(site.hosts["s3"].address) for one in now["coordinators"])
+        )
+        (site.signals / "hurry").touch()
+        assert site.end(0)["warnings"] == []
+        assert site.export()[0] == STEPS

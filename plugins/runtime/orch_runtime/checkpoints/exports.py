@@ -128,21 +128,36 @@ def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progres
 
 
 def mirror(source: CheckpointStore, name: str, target: CheckpointStore, on_progress: OnProgress) -> None:
-    """Copy the checkpoint `name` as it is, with the records of its run and the pooled tensors that `target` lacks.
+    """Copy the checkpoint `name` with the records of its run, and only the pooled tensors that `target` lacks.
 
     Unlike the result of :func:`copy`, it counts as one of the job's own checkpoints. Raises MalformedMessage if the
-    checkpoint is damaged. Nobody else may write to `target` meanwhile.
+    checkpoint is damaged.
     """
-    manifest, present = manifests.read(source, name), {*target.list(tensor_pool.POOL)}
+    manifest = manifests.read(source, name)
     for key in source.list(manifests.run_of(name)):
         if starts.is_record(key) or doubts.is_mark(key) or key == f"{name}/{manifests.COMPARED}":
             target.put(key, source.get(key))
-    for row in manifest["parts"]:
-        pooled = {file["key"]: file for file, _ in tensors.pooled(source, row) if file["key"] not in present}
-        for file in (*([row["references"]] if "references" in row else []), *pooled.values(), row):
-            target.put(file["key"], tensors.pieces(source, file, on_progress))
-        present.update(pooled)
-    target.put(f"{name}/{manifests.MANIFEST}", source.get(f"{name}/{manifests.MANIFEST}"))
+    rows = [_mirror_part(source, row, target, on_progress) for row in manifest["parts"]]
+    target.put(f"{name}/{manifests.MANIFEST}", json.dumps({**manifest, "parts": rows}).encode())
+
+
+def _mirror_part(
+    source: CheckpointStore, row: Mapping[str, Any], target: CheckpointStore, on_progress: OnProgress
+) -> Mapping[str, Any]:
+    """Copy one part, and return its entry for the manifest. Two pools have different keys for the same tensor."""
+    target.put(row["key"], tensors.pieces(source, row, on_progress))
+    if not (references := tensor_pool.references(source, row)):
+        return row
+    files = {tensor_pool.sha256_of(file["key"]): file for file, _ in tensors.pooled(source, row)}
+    referred = tensor_pool.refer(
+        target,
+        row["key"].removesuffix(".safetensors"),
+        {sha256: file["bytes"] for sha256, file in files.items()},
+        lambda keys: {name: one._replace(key=keys[tensor_pool.sha256_of(one.key)]) for name, one in references.items()},
+    )
+    for sha256 in referred.new:
+        target.put(referred.keys[sha256], tensors.pieces(source, files[sha256], on_progress))
+    return {**row, "references": {**row["references"], **referred.file}}
 
 
 def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
