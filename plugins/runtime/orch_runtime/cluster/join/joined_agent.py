@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event
@@ -30,6 +31,8 @@ from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local.priority import carry_data
 from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
+from orch_runtime.protocol.agent.shutdown import Shutdown
+from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.rpc import submit_host_store
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
@@ -76,7 +79,7 @@ class JoinedAgent(ClusterAgent):
         if self._is_launched and state is not None and not summary.left:
             if state.status.final:
                 self.announce(status_lines.message(state, summary))
-            elif self._ran_end and not self._was_led:  # no leader commits the end
+            elif not self._was_led and _ran_end(self._closing, state, self._workers.processes):  # nobody commits it
                 self.announce(status_lines.message(state, summary))
                 ended = replace(state, status=summary.status, revision=state.revision + REVISIONS // 2)
                 with contextlib.suppress(OSError):  # a queued agent must not revive the job
@@ -153,15 +156,9 @@ class JoinedAgent(ClusterAgent):
         is_over = super()._is_over(now) and (must_exit or not self._is_needed(now))
         is_ending = is_over or closing.is_asked or (state is not None and state.status.final)
         if self._results is not None and is_ending and not self._workers.busy:
-            self._results.start(ran_end=self._ran_end)  # at once, because a grace period may be running
+            # At once, because a grace period may be running.
+            self._results.start(ran_end=_ran_end(closing, state, self._workers.processes))
         return is_over
-
-    @property
-    def _ran_end(self) -> bool:
-        """Whether a main worker on this host has exited with code 0 after the end of training."""
-        completed, _ = self._closing.completed(self._cluster_state, None)
-        mains = (p for p in self._workers.processes if slot_and_incarnation(p.worker)[0] == MAIN)
-        return completed is not None and completed.finished is not None and any(p.exit_code == 0 for p in mains)
 
     async def _end_coordinators(self) -> None:
         """Release the fleet first, while other agents can still ask the coordinators."""
@@ -209,3 +206,10 @@ class JoinedAgent(ClusterAgent):
             fleet.on_update(self._cluster_state, self._leader_connection.progress)
             fleet.start()
         self.changed()
+
+
+def _ran_end(closing: Shutdown, state: ClusterState | None, processes: Sequence[Process]) -> bool:
+    """Return whether a main worker among `processes` has exited with code 0 after the end of training."""
+    completed, _ = closing.completed(state, None)
+    mains = (one for one in processes if slot_and_incarnation(one.worker)[0] == MAIN)
+    return completed is not None and completed.finished is not None and any(one.exit_code == 0 for one in mains)
