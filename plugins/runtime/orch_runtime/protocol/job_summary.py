@@ -48,6 +48,7 @@ def summarize(
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
     cuts = format_shards(finished.cuts) if finished and finished.cuts else str(spec.shards)
     is_repeatable = traits_of(spec.mode).chooses_samples
+    warnings = *cluster_state.warnings, *warnings_in(cluster_state), *_warning_events(cluster_state, progress)
     return Summary(
         job=spec.name,
         status=status,
@@ -88,7 +89,7 @@ def summarize(
         else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
-        warnings=(*cluster_state.warnings, *warnings_in(cluster_state), *_warning_events(cluster_state, progress)),
+        warnings=tuple(dict.fromkeys(warnings)),
     )
 
 
@@ -106,10 +107,12 @@ def reported_checkpoint(cluster_state: ClusterState | None, steps: int, home: st
 
 def _warning_events(cluster_state: ClusterState, progress: Progress) -> list[str]:
     """Return the warnings about checkpoints and about the script's end that still hold when the job ends."""
+    if not traits_of(cluster_state.job.mode).uses_protocol:
+        return []  # a mode lists its warnings in the cluster state itself
     metric = Metric.of(cluster_state.job.keep_best).name if cluster_state.job.keep_best else ""
     is_logged = metric in progress.means or metric in progress.evaluated
     kinds = (EventKind.CHECKPOINT_WARNING, EventKind.INCOMPLETE)
-    texts = dict.fromkeys(event.text for event in cluster_state.events if event.kind in kinds)
+    texts = [event.text for event in cluster_state.events if event.kind in kinds]
     return [text for text in texts if not (is_logged and text.startswith(f"--keep-best {metric} "))]
 
 
