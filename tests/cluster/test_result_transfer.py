@@ -24,6 +24,7 @@ from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.output.end_event import describe_end
 from orch_runtime.frontend.output.final_state import Role, judge
 from orch_runtime.local.saved_files import SavedFile
+from orch_runtime.local.temporary_places import may_vanish
 from orch_runtime.protocol.job_summary import summarize
 from orch_runtime.rpc.remote_store import Connection, serve
 from orch_runtime.rpc.submit_host_store import Delivery, SubmitHostStore
@@ -237,3 +238,12 @@ def test_the_submitting_host_listens_anew_when_it_has_lost_its_address(lab):
     lab.host("h")[1].save("model.pt", 1, 1)
     lab.sender("h").finish()
     assert torch.load(lab.root / "project" / "model.pt") == 1
+
+
+def test_a_folder_may_vanish_unless_it_is_on_a_volume_or_shared_with_the_submitting_host(lab):
+    spec = replace(SPEC, cluster=replace(SPEC.cluster, folder=str(lab.folder), directory=lab.job.directory))
+    paths = Path("/volume/saves"), Path(lab.job.directory, "saves"), Path("/orch/saves")
+    assert [may_vanish(spec, path) for path in paths] == [False, True, True]
+    (lab.folder / "job.json").touch()
+    assert [may_vanish(spec, path) for path in paths] == [False, False, True]
+    assert not may_vanish(replace(SPEC, cluster=ClusterSpec("ssh")), paths[-1])

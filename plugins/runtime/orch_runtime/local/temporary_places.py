@@ -23,3 +23,13 @@ def lasts_on_hosts(spec: JobSpec, place: str) -> bool:
     if spec.cluster is None or spec.cluster.lasting_folders is None or scheme_of(place):
         return True
     return any(map(Path(place).is_relative_to, spec.cluster.lasting_folders))
+
+
+def may_vanish(spec: JobSpec, path: Path) -> bool:
+    """Return whether an absolute path on this worker's host may be gone after the job, unless orch copies it."""
+    if is_package_cache(path):
+        return True
+    if spec.cluster is None or lasts_on_hosts(spec, str(path)):
+        return False
+    is_shared = path.is_relative_to(spec.cluster.directory) and Path(spec.cluster.folder, "job.json").exists()
+    return not is_shared

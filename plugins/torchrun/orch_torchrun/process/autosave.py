@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from orch_core import plugins
 from orch_core.filesystem import write_atomically
+from orch_runtime.api.host import may_vanish
 from orch_torchrun.heartbeats import identity_of
 from orch_torchrun.process import sigterm
 from orch_torchrun.process.claims import Claims, Taken
@@ -91,6 +92,8 @@ class Autosave:
                 self._open()
             except _RankFailed as error:
                 self.refuse(f"{self.path} cannot be used: {error}")
+            if may_vanish(self.votes.job.spec, self.path.absolute()):
+                self.warn(f"the saves in {self.path} may vanish with the job's hosts: put that folder on a volume")
 
     def records(self, stage: int) -> list[Record]:
         """Return the saves from which one of the script's trainings can continue, oldest first."""
