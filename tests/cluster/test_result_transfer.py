@@ -241,9 +241,11 @@ def test_the_submitting_host_listens_anew_when_it_has_lost_its_address(lab):
 
 
 def test_a_folder_may_vanish_unless_it_is_on_a_volume_or_shared_with_the_submitting_host(lab):
-    spec = replace(SPEC, cluster=replace(SPEC.cluster, folder=str(lab.folder), directory=lab.job.directory))
-    paths = Path("/volume/saves"), Path(lab.job.directory, "saves"), Path("/orch/saves")
-    assert [may_vanish(spec, path) for path in paths] == [False, True, True]
-    (lab.folder / "job.json").touch()
-    assert [may_vanish(spec, path) for path in paths] == [False, False, True]
-    assert not may_vanish(replace(SPEC, cluster=ClusterSpec("ssh")), paths[-1])
+    cluster = replace(SPEC.cluster, folder=str(lab.folder), directory=lab.job.directory)
+    job = replace(lab.job, spec=replace(SPEC, cluster=cluster))
+    paths = Path("/volume/saves"), Path(job.directory, "saves"), Path("/orch/saves")
+    (lab.folder / "job.json").write_bytes(codec.encode(replace(job, token="of an earlier job on this host")))
+    assert [may_vanish(job, path) for path in paths] == [False, True, True]
+    (lab.folder / "job.json").write_bytes(codec.encode(job))
+    assert [may_vanish(job, path) for path in paths] == [False, False, True]
+    assert not may_vanish(replace(job, spec=replace(SPEC, cluster=ClusterSpec("ssh"))), paths[-1])

@@ -1,9 +1,10 @@
 """The test whether a path outlives the job that writes to it."""
 
+from contextlib import suppress
 from pathlib import Path
 
 from orch_core.contracts.checkpoint import scheme_of
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.job import JobFile, JobSpec
 
 RAY_PACKAGES = "/runtime_resources/working_dir_files/"
 
@@ -25,11 +26,14 @@ def lasts_on_hosts(spec: JobSpec, place: str) -> bool:
     return any(map(Path(place).is_relative_to, spec.cluster.lasting_folders))
 
 
-def may_vanish(spec: JobSpec, path: Path) -> bool:
+def may_vanish(job: JobFile, path: Path) -> bool:
     """Return whether an absolute path on this worker's host may be gone after the job, unless orch copies it."""
     if is_package_cache(path):
         return True
-    if spec.cluster is None or lasts_on_hosts(spec, str(path)):
+    if (cluster := job.spec.cluster) is None or lasts_on_hosts(job.spec, str(path)):
         return False
-    is_shared = path.is_relative_to(spec.cluster.directory) and Path(spec.cluster.folder, "job.json").exists()
-    return not is_shared
+    folder, directory = Path(cluster.folder).resolve(), Path(cluster.directory).resolve()
+    with suppress(OSError):
+        if job.token in (folder / "job.json").read_text():  # this host shares the submitting host's folder
+            return not path.resolve().is_relative_to(directory if folder.is_relative_to(directory) else folder)
+    return True

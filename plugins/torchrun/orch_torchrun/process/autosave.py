@@ -92,7 +92,7 @@ class Autosave:
                 self._open()
             except _RankFailed as error:
                 self.refuse(f"{self.path} cannot be used: {error}")
-            if may_vanish(self.votes.job.spec, self.path.absolute()):
+            if may_vanish(self.votes.job, self.path.absolute()):
                 self.warn(f"the saves in {self.path} may vanish with the job's hosts: put that folder on a volume")
 
     def records(self, stage: int) -> list[Record]:

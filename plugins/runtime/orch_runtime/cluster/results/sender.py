@@ -19,7 +19,7 @@ from orch_runtime.cluster.output.status_lines import Holding
 from orch_runtime.local import saved_files
 from orch_runtime.local.priority import carry_data
 from orch_runtime.local.saved_files import SavedFile
-from orch_runtime.local.temporary_places import hosts_vanish, lasts_on_hosts
+from orch_runtime.local.temporary_places import hosts_vanish, lasts_on_hosts, may_vanish
 from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.rpc.remote_store import Connection, ReadOnlyStore, serve
 from orch_runtime.rpc.submit_host_store import FILE, VARIABLE, Delivery
@@ -70,17 +70,20 @@ class ResultSender:
         stores = {place: plugins.installed().make_checkpoint_store(place) for place in self._places()}
         held = {place: _results_in(store, run_id(self._job.started_at)) for place, store in stores.items()}
         names = sorted({name for found in held.values() for name in found}, key=manifests.age_of, reverse=True)
-        at_risk = [place for place, found in held.items() if found and not lasts_on_hosts(spec, place)]
-        if at_risk := [*at_risk, *(one.path for one in files)]:
-            self._announce(Holding(False, tuple(at_risk[:PLACES_SHOWN]), bool(files), ran_end).message())
+        saved = [one.path for one in files if may_vanish(self._job, Path(one.path))]
+        at_risk = [place for place, found in held.items() if found and may_vanish(self._job, Path(place))] + saved
+        if at_risk:
+            self._announce(Holding(False, tuple(at_risk[:PLACES_SHOWN]), bool(saved), ran_end).message())
         if names or files:
-            Retrying(
+            send = Retrying(
                 retry=retry_if_exception_type(OSError),
                 wait=wait_fixed(AGAIN_S),
                 stop=stop_before_delay(KEPT_S if at_risk else 0.0),
                 before_sleep=self._report_wait,
+                retry_error_callback=None if at_risk else lambda _: None,  # nothing is lost if it stays here
                 reraise=True,
-            )(self._send, [*stores.values()], names)
+            )
+            send(self._send, [*stores.values()], names)
         if hosts_vanish(spec):
             self._announce(Holding(True).message())
 
