@@ -22,6 +22,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/runtime/orch_runtime/worker/internals/split_by_rank.py": {"bind"},  # inspect.Signature.bind
     "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind
     "plugins/adapters/orch_adapters/main_worker/statements.py": {"bind"},  # inspect.Signature.bind
+    "plugins/adapters/orch_adapters/job_setup/mlflow_runs.py": {"bind"},  # inspect.Signature.bind
     # the processes of one worker, through a Unix socket that checks the user, and PyTorch's store on loopback
     "plugins/runtime/orch_runtime/local/local_ranks.py": {"create_server", "socket"},
     "plugins/runtime/orch_runtime/worker/sharded/local_mesh.py": {"create_server"},
