@@ -684,7 +684,7 @@ def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_t
     member.checkpoints.close()
     assert time.monotonic() - began < 10
     assert [order for order, _ in member.unsaved] == [1], "one that was never ordered, so that the leader hears of it"
-    assert "the last checkpoint is missing; `orch checkpoint ls` shows if there is an older one" in member.unsaved[0][1]
+    assert "the last checkpoint is missing there; `orch checkpoint ls` shows what is saved" in member.unsaved[0][1]
     store.go_on.set()
     member.checkpoints._writer._thread.join()
     assert not member.saved
