@@ -110,5 +110,7 @@ def test_a_server_that_hangs_when_training_ends_delays_the_end_by_less_than_a_mi
     test_ends.set()
     assert ended.code == 0, ended.output[-3000:]
     assert took_s < 50
-    assert "the last checkpoint is missing; `orch checkpoint ls` shows if there is an older one" in ended.output
+    assert "the last checkpoint is missing there; `orch checkpoint ls` shows what is saved" in ended.output
+    assert "orch: to upload the final checkpoint: " in ended.output
+    assert "/unsent" in ended.summary["final_checkpoint"]
     assert len(manifests.found(BucketStore(f"{PLACE}/live"))) == 1
