@@ -1,4 +1,4 @@
-"""Which store a job resumes from after its project was copied or moved, or while its store is away."""
+"""Tests of the store that a job resumes from after its project was copied or moved, or while its store is away."""
 
 import json
 import shutil

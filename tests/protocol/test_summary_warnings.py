@@ -1,4 +1,4 @@
-"""Which of a job's warnings its summary repeats."""
+"""Tests of the warnings that a job's summary repeats."""
 
 from dataclasses import replace
 

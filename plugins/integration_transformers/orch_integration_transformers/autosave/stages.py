@@ -45,7 +45,7 @@ def install(autosave: Autosave) -> None:
 
 
 class _Plan(NamedTuple):
-    """What a restart must know about a stage even if it has no save yet. The job's state keeps it."""
+    """The plan of a training stage, kept in the job's state for a restart before the first save."""
 
     samples: int  # of a step
     own_start: str | bool | None  # the script's `resume_from_checkpoint` when the job first reached the stage

@@ -1,4 +1,4 @@
-"""One view of a job's checkpoint store and of the other places that hold copies of its checkpoints."""
+"""A store that combines a job's checkpoint store with the other places that hold copies of its checkpoints."""
 
 from collections.abc import Callable, Iterator, Sequence
 

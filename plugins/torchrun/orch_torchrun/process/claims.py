@@ -30,7 +30,7 @@ class Taken(Exception):
 
 
 class Claims:
-    """One generation's access to the claims. Methods raise OSError."""
+    """The claims on an autosave folder, as one generation of a job reads and makes them. Methods raise OSError."""
 
     def __init__(self, folder: SaveFolder, job: str) -> None:
         self._folder, self._starts, self._job = folder, folder.path / "starts", job

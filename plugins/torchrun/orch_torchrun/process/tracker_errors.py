@@ -20,7 +20,7 @@ ERROR_SHOWN = 200  # characters
 
 
 class TrackerErrors:
-    """One rank's record of the errors that it has passed over. `has_notice` returns whether the end is announced."""
+    """The tracker errors that a rank has ignored. `has_notice` returns whether the job's end is announced."""
 
     def __init__(self, has_notice: Callable[[], bool]) -> None:
         self._has_notice, self._guards_wandb = has_notice, False
