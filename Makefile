@@ -218,7 +218,8 @@ $(TRACKERS)/.installed: .ci/trackers.txt | $(MADE)
 	$(PIP) install --quiet --no-compile --no-deps --upgrade --target $(TRACKERS) --requirement $<
 	@touch $@
 
-install-system-tools: daemons $(TRACKERS)/.installed ## Install sshd, Slurm, Chromium and experiment trackers
+install-system-tools: daemons $(TRACKERS)/.installed ## Install sshd, Slurm, bubblewrap, Chromium and experiment trackers
+	@$(call debian,bwrap,bubblewrap,jobs in containers are tested with it)
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
 
 install-all-tools: $(STAMP) install-system-tools ## Also install Kubernetes, Ray, Ceph, Azurite, Prometheus and nginx

@@ -77,13 +77,15 @@ class ClusterSpec:
     grace_s: float | None = None  # `--grace`, if the user has given it
     folder: str = ""  # the job's folder on the submitting host
     directory: str = ""  # the agents' working directory
-    python: str = ""  # the agents' interpreter
+    python: str = ""  # the submitting host's interpreter, which is also the agents' default
     code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
     follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
     endpoint: str = ""  # without a backend: the address at which the commands meet
     scheduler_job: str = ""  # without a backend: the first host's scheduler job, such as "SLURM_JOB_ID=7"
     keeps_hosts: bool = False  # see `Launcher.keeps_hosts`
     lasting_folders: tuple[str, ...] | None = None  # see `Launcher.lasting_folders`
+    agent_prefix: tuple[str, ...] = ()  # the words of `--agent-prefix`
+    agent_python: str = ""  # `--agent-python`, if the user has given it
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend
@@ -177,6 +179,8 @@ class JobSpec:
         start_options: The options of `orch run` that checkpoints record, or None if another command started the job.
         wrapper: The launch command, such as `accelerate launch`, that the user has given instead of a script, if any.
         main_timeout_s: The seconds that a job may wait for a dead main worker's replacement. With 0, it keeps training.
+        variables: The environment variables that `--env` sets for the job's agents and workers.
+        secrets: The names of the variables that `--secret` passes on. Their values are only in the environment.
     """
 
     name: JobName
@@ -237,6 +241,8 @@ class JobSpec:
     dashboard_plugin: str = "panel"
     consensus_options: Mapping[str, str] = field(default_factory=dict)
     pin: str = "all"
+    variables: Mapping[str, str] = field(default_factory=dict)
+    secrets: tuple[str, ...] = ()
 
     @property
     def coordinators_move(self) -> bool:

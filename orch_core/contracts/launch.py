@@ -27,13 +27,15 @@ class AgentCommand:
         directory: The working directory, which is the same on every host.
         token_file: A local file (mode 0600) with the job's secret token. Never put the token on a command line.
         outputs: A local folder. Append the output of the agent NAME to the file ``NAME.out`` in this folder.
-        environment: The environment variables that the agent needs.
+        environment: The variables that the agent needs. They may be secrets: never print them, or put them in `argv`.
         grace_s: The seconds that an agent needs between SIGTERM and SIGKILL, or None for the backend's default.
         spares: The number of agents that wait without workers, ready to replace a lost host.
         job_folder: The job's folder on the submitting host. All launchers of a job receive the same path.
         sends_script: Whether orch sends the script to the agents. If so, `directory` need not exist on their hosts.
         coordinators: A function that returns the coordinators' current addresses, if coordinators can change hosts.
         procs_per_worker: The number of processes per worker. Each process needs a CPU, and a GPU if the host has GPUs.
+        prefix: The words that precede `python` in :meth:`argv`, for `--agent-prefix`. They forward signals.
+        is_python_chosen: Whether `python` comes from `--agent-python`. Otherwise it is the submitting host's.
     """
 
     job: JobName
@@ -49,6 +51,8 @@ class AgentCommand:
     sends_script: bool = False
     coordinators: Callable[[], Sequence[str]] = tuple
     procs_per_worker: int = 1
+    prefix: tuple[str, ...] = ()
+    is_python_chosen: bool = False
 
     def workers_on(self, gpus: int) -> int:
         """Return how many workers fit on a host with `gpus` GPUs, or 1 if the host has no GPU.
@@ -61,12 +65,7 @@ class AgentCommand:
         return max(1, gpus // self.procs_per_worker)
 
     def with_variables(self, names: str, source: Mapping[str, str]) -> "AgentCommand":
-        """Return this command with more environment variables, for ``--on-opt env=NAMES``.
-
-        Args:
-            names: A comma-separated list of names, or of patterns such as ``AWS_*``.
-            source: The variables to choose from.
-        """
+        """Return this command with the variables of `source` that match `names`, a list such as ``SEED,AWS_*``."""
         chosen = {name: value for name, value in source.items() if any(map(partial(fnmatch, name), names.split(",")))}
         return replace(self, environment={**chosen, **self.environment})
 
@@ -77,11 +76,11 @@ class AgentCommand:
             name: The name that identifies the agent to the leader, the launcher and the user.
             workers: The number of workers that the agent may run.
         """
-        own = ("--name", name, "--workers", str(workers))
-        options = [*self.options]
+        own = ("--name", name, "--workers", str(workers))  # launchers may count the words of a command without a prefix
+        options = [*self.options, *([f"--relayed={','.join(self.environment)}"] if self.prefix else [])]
         if addresses := self.coordinators():
             options[options.index("--join") + 1] = ",".join(addresses)
-        return (self.python, "-Pm", "orch_core.cli.main", "agent", *own, *options)  # launchers may count the words
+        return (*self.prefix, self.python, "-Pm", "orch_core.cli.main", "agent", *own, *options)
 
 
 class AgentState(StrEnum):
@@ -109,11 +108,7 @@ class Launcher(ABC):
 
     @abstractmethod
     def room(self, workers: int) -> int:
-        """Return the number of workers per agent to use if the user has not chosen one.
-
-        Args:
-            workers: The job's total number of workers.
-        """
+        """Return the number of workers per agent for a job with `workers` workers, if the user has not chosen one."""
 
     @abstractmethod
     def start(self, count: int, workers: int) -> None:
@@ -214,6 +209,10 @@ class Launcher(ABC):
         `name` and `address` identify that host. The command needs an agent's working directory and environment, but no
         token. As with :meth:`restart`, several agents may call this method at once.
         """
+        return False
+
+    def is_submitter_replaced(self) -> bool:
+        """Return whether the backend has sent `orch run` SIGTERM to restart it elsewhere. If so, training continues."""
         return False
 
     def follow(self, name: str) -> None:

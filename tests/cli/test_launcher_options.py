@@ -56,7 +56,8 @@ def test_a_library_path_that_ssh_leaves_behind_is_reported(orch: Orch, monkeypat
     monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/efa/lib")
     typed = ["run", "--on", "ssh:h1", "--workers", "8", "--host", "10.0.0.1", "--dry-run", "--on-opt"]
     code, _, told = orch(*typed, "env=AWS_*", "train.py")
-    assert (code, told.rpartition(", use ")[2]) == (0, "--on-opt 'env=AWS_*,LD_LIBRARY_PATH'\n")
+    assert (code, told.rpartition(", use ")[2]) == (0, "--env LD_LIBRARY_PATH\n")
+    assert orch(*typed, "env=AWS_*", "--env", "LD_LIBRARY_PATH", "train.py")[::2] == (0, "")
     assert orch(*typed, "env=LD_*", "train.py")[::2] == (0, "")
 
 

@@ -165,7 +165,7 @@ def test_the_state_outlives_the_hosts_after_a_stop_a_preemption_a_failure_and_th
         if store == "bucket" and launcher != "slurm":  # Slurm passes all variables on
             job.start_script(*options, *script)
             assert site.end(2)["steps"] == 0
-            options += shlex.split(re.findall(r"send them with (--on-opt '.*?')", " ".join(job.output().split()))[0])
+            options += shlex.split(re.findall(r"send them with (--secret '.*?')", " ".join(job.output().split()))[0])
         (site.project / "model.pt").write_text("of another experiment")
 
         job.start_script(*options, *script)

@@ -28,13 +28,14 @@ class NotFound(ConfigurationError):
 class Kubectl:
     """A runner of kubectl commands that adds `options`, such as --context=NAME, to every call.
 
-    The constructor raises ConfigurationError if kubectl is not installed.
+    `answer_s` limits each call. The constructor raises ConfigurationError if kubectl is not installed.
     """
 
-    def __init__(self, options: Sequence[str]) -> None:
+    def __init__(self, options: Sequence[str], answer_s: float | None = None) -> None:
         if shutil.which("kubectl") is None:
             raise ConfigurationError("--on kubernetes needs the program kubectl, which is not installed here")
         self._command = ("kubectl", *options)
+        self._answer_s = answer_s or ANSWER_S
 
     def run(self, *words: str, text: str = "") -> str:
         """Run kubectl with the arguments `words`, and return its output.
@@ -48,7 +49,7 @@ class Kubectl:
                 input=text,
                 capture_output=True,
                 text=True,
-                timeout=ANSWER_S,
+                timeout=self._answer_s,
                 check=False,
                 start_new_session=True,  # Ctrl-C is for orch
             )

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
-from orch_launch_kubernetes import manifests, pod_status
+from orch_launch_kubernetes import manifests, own_pod, pod_status
 from orch_launch_kubernetes.kubectl import Kubectl, NotFound, check_permissions
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
 from orch_launch_kubernetes.outputs import LAST_WORDS_S, Outputs
@@ -44,6 +44,7 @@ class Kubernetes(GroupLauncher):
         self._kubectl = _kubectl(options, "context", "namespace")
         self._options = options
         agent = agent.with_variables(options.get("env", ""), os.environ)
+        manifests.check_command(agent)
         environment = {name: value for name, value in agent.environment.items() if name != HOME}
         self._agent = replace(agent, environment=environment)
         self._prefix = re.sub(r"[^a-z0-9]+", "-", agent.job.lower())[:PREFIX_SIZE].strip("-")
@@ -97,6 +98,9 @@ class Kubernetes(GroupLauncher):
         self._agent = replace(self._agent, environment=environment)
         self._kubectl, self._outputs = kubectl, Outputs(kubectl, self._agent.outputs, LAST_LINES)
         self._has_taken_over = True
+
+    def is_submitter_replaced(self) -> bool:
+        return bool(name := os.environ.get(own_pod.VARIABLE, "")) and own_pod.is_replaced(name)
 
     def exclude(self, machines: Collection[str]) -> None:
         self._excluded = {*filter(NODE_NAME.fullmatch, machines)}

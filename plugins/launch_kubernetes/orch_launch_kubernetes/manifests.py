@@ -66,6 +66,17 @@ def check(options: Mapping[str, str]) -> None:
         raise ConfigurationError("--on-opt entrypoint can only be `keep`, which runs the agent through the image's")
 
 
+def check_command(agent: AgentCommand) -> None:
+    """Raise ConfigurationError if a pod cannot run `agent`."""
+    if agent.prefix:
+        raise ConfigurationError(
+            "--agent-prefix does not work on Kubernetes, whose pods are containers already: leave it out; "
+            "--on-opt entrypoint=keep runs the agent through the image's entry point"
+        )
+    if taken := sorted(agent.environment.keys() & {TOKEN, JOIN, POD}):
+        raise ConfigurationError(f"the job's Secret uses the key {taken[0]} itself: give the variable another name")
+
+
 def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Manifest:
     """Return the pod manifest that all agents share, without the command.
 
@@ -126,7 +137,8 @@ def job(
     files = ["--token-file", f"{FOLDER}/{TOKEN}", "--join", f"{FOLDER}/{JOIN}"]  # the last --join counts
     argv = agent.argv(f"{name}-$(JOB_COMPLETION_INDEX)" if size > 1 else name, workers)
     container.pop("args", None)  # a template's would be appended to the agent's command
-    container["args" if pod.get(KEEPS_ENTRYPOINT) else "command"] = ["python3", *argv[1:], *files]
+    python = agent.python if agent.is_python_chosen else "python3"
+    container["args" if pod.get(KEEPS_ENTRYPOINT) else "command"] = [python, *argv[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
     machine = {"name": MACHINE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
     container["env"] = [*variables, machine, *container.get("env", [])]

@@ -8,6 +8,7 @@ are copied with it.
 """
 
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -37,7 +38,7 @@ TIED = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL, 0, 0, 0)
 if os.getppid() == int(sys.argv[1]):
-    os.execv(sys.argv[2], sys.argv[2:])
+    os.execvp(sys.argv[2], sys.argv[2:])
 """
 
 
@@ -102,16 +103,19 @@ class Host:
         if self._address in self._excluded:  # Ray has moved the bundle of a lost node here
             self._output.write(f"Ray has placed this agent on {self._address}, which is set aside\n".encode())
             return None
-        missing = [needed for needed in (self._directory, self._argv[0]) if not os.path.exists(needed)]
+        variables, program = {**self._environment, **environment}, self._argv[0]
+        program = shutil.which(program, path=variables.get("PATH")) or program
+        missing = [one for one in (self._directory, program) if not os.path.exists(os.path.join(self._directory, one))]
         if missing:
             self._output.write(f"{socket.gethostname()} has no {missing[0]}, which all hosts need\n".encode())
             return None
         argv = [*self._argv]
-        argv[argv.index("--join") + 1] = ",".join(coordinators)  # they may have moved while the actor was pending
+        after_join = len(argv) - argv[::-1].index("--join")  # a prefix may have such an option, too
+        argv[after_join] = ",".join(coordinators)  # they may have moved while the actor was pending
         return subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", TIED, str(os.getpid()), *argv],
             cwd=self._directory,
-            env={**self._environment, **environment},
+            env=variables,
             stdin=subprocess.DEVNULL,
             stdout=self._output,
             stderr=subprocess.STDOUT,

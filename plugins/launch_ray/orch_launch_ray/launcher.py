@@ -119,7 +119,7 @@ class Ray(GroupLauncher):
             name: [command.argv(name, workers), command.directory, kill_s, command.sends_script] for name in names
         }
         argv = command.argv("", workers)
-        settings = self._settings(argv[argv.index("--join") + 1].split(","))
+        settings = self._settings(argv[len(argv) - argv[::-1].index("--join")].split(","))
         self._ask(
             "start", agents=agents, reserved=reserved, settings=settings, excluded=self._excluded, is_group=is_group
         )

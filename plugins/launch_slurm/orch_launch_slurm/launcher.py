@@ -199,14 +199,20 @@ class Slurm(GroupLauncher):
         )
 
     def _prepare(self) -> None:
-        """Save the environment for launchers on other hosts, before the first submission. It may contain secrets."""
+        """Save the environment for launchers on other hosts, before the first submission.
+
+        It may contain credentials of the user's shell, but not those of `--secret`, which every agent has already.
+        """
         if self._is_prepared:
             return
         if warning := self._grace_warning():
             logger.warning("event=grace-exceeds-kill-wait why=%r", warning)
         self._outputs.mkdir(mode=0o700, parents=True, exist_ok=True)
+        shell = {
+            name: value for name, value in self._commands.environment.items() if name not in self._agent.environment
+        }
         with tempfile.NamedTemporaryFile("w", dir=self._outputs, delete=False) as draft:  # only its owner can read it
-            json.dump(self._commands.environment, draft)
+            json.dump(shell, draft)
         os.replace(draft.name, self._environment_file)
         self._is_prepared = True
 
@@ -285,8 +291,10 @@ class Slurm(GroupLauncher):
         if self._agent.sends_script:
             steps.append(f"mkdir -p {directory} 2>/dev/null && [ -w {directory} ] && cd {directory}")
         name = f"{PREFIX}{'$0' if is_group else '$SLURM_JOB_ID'}"
-        argv = shlex.join(self._agent.argv("NAME", workers)).replace(" NAME ", f" {name} ", 1)
-        on_node = "; ".join([*steps, f"exec {argv} --token-file {token_file}"])
+        before, _, after = shlex.join(self._agent.argv("NAME", workers)).rpartition(
+            " NAME "
+        )  # a prefix may have it too
+        on_node = "; ".join([*steps, f"exec {before} {name} {after} --token-file {token_file}"])
         if is_group:
             output = f"{shlex.quote(str(self._outputs))}/{PREFIX}$member.out"
             return f"{check}; {groups.script(output, f'sh -c {shlex.quote(on_node)} $member')}"

@@ -51,12 +51,12 @@ class Site:
     def launcher(self, options=None, **changes):
         return orch_make_launcher("", options or {}, replace(self.command, **changes))
 
-    def launcher_of_agent(self):
+    def launcher_of_agent(self, **changes):
         """Return a launcher as an agent creates it, with a folder of its own."""
         own = self.folder / "own"
         own.mkdir()
         (own / "token").write_text((self.folder / "token").read_text().strip())
-        return self.launcher(token_file=own / "token", outputs=own)
+        return self.launcher(token_file=own / "token", outputs=own, **changes)
 
     def job_name(self, **changes) -> str:
         return re.findall(r"--job-name=(\S+)", self.launcher(**changes).preview(1, 1))[0]
@@ -192,7 +192,7 @@ def test_an_agent_submits_exactly_what_the_submitting_host_would(site: Site, mon
     assert saved.stat().st_mode & 0o777 == 0o600
     for name in ("SLURM_JOB_ID", "SLURM_MEM_PER_CPU", "CUDA_VISIBLE_DEVICES", "OTEL_EXPORTER_OTLP_HEADERS", "SCRATCH"):
         monkeypatch.setenv(name, "1")
-    second = site.launcher_of_agent()
+    second = site.launcher_of_agent(environment={"ORCH_PROXY": "p:1"})
     second.take_over()
     second.start(1, 2)
     one, trial, other = site.typed("sbatch")

@@ -91,7 +91,7 @@ class Ssh(Launcher):
         return self._hosts[0].rpartition("@")[2]
 
     def warnings(self) -> Sequence[str]:
-        return self._variables.warnings()
+        return self._variables.warnings(self._agent)
 
     def exclude(self, machines: Collection[str]) -> None:
         self._excluded = {*machines}

@@ -25,4 +25,11 @@ def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentComm
     own = {name: value for name, value in options.items() if name not in (ENV, SUBMITTER)}
     listed = host_file.read(target[1:]) if target.startswith("@") else {}
     hosts = [*listed] or [host.strip() for host in target.split(",") if host.strip()]
-    return Ssh(hosts, own, agent, variables, options.get(SUBMITTER, ""), slots={*filter(None, listed.values())})
+    return Ssh(
+        hosts,
+        own,
+        variables.added_to(agent),
+        variables,
+        options.get(SUBMITTER, ""),
+        slots={*filter(None, listed.values())},
+    )

@@ -40,6 +40,10 @@ def for_job(spec: JobSpec, processes: int = 0) -> str:
         where = ["--nnodes", str(processes // per_host), "--nproc-per-node", str(per_host), "--on", str(cluster)]
         where += [word for name, value in cluster.options.items() for word in ("--on-opt", f"{name}={value}")]
         where += ["--send-folder"] if cluster.code else []
+        where += ["--agent-prefix", shlex.join(cluster.agent_prefix)] if cluster.agent_prefix else []
+        where += ["--agent-python", cluster.agent_python] if cluster.agent_python else []
+    where += [word for name in spec.variables for word in ("--env", name)]  # the values must not reach logs
+    where += [word for name in spec.secrets for word in ("--secret", name)]
     if spec.wrapper is not None:
         return for_arguments([*where, *spec.wrapper.words, *spec.args])
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script

@@ -3,6 +3,7 @@
 from orch_runtime import earlier_exports
 from orch_runtime.cli.commands.run import execute as execute_run
 from orch_runtime.frontend.options.job_command import JobCommand
+from orch_runtime.frontend.options.job_variables import exported, with_variables
 from orch_runtime.frontend.options.launcher_options import read as read_launcher_options
 from orch_runtime.frontend.options.network_options import TOKEN, token, token_options
 from orch_runtime.frontend.options.observer_options import read_observers

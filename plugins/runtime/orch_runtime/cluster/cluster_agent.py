@@ -9,7 +9,7 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, Replica
 from orch_core.contracts.errors import ConfigurationError
@@ -190,6 +190,9 @@ class ClusterAgent(Agent):
         backend = LauncherBackend(str(cluster), launcher, cluster.per_host, begins_with, cluster.spares, needed)
 
         def fail(failure: Failure) -> None:
+            if cluster.agent_prefix or cluster.agent_python:  # the message is often another program's last line
+                options = "--agent-prefix and --agent-python" if cluster.agent_prefix else "--agent-python"
+                failure = replace(failure, message=f"{failure.message} (check {options})")
             self._loop.call_soon_threadsafe(lambda: self.failed(failure, own=True))
 
         return Fleet(backend, outputs, self.announce, fail, search)

@@ -10,6 +10,7 @@ from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent.folder import OUTPUTS, TOKEN, read_description
+from orch_runtime.cluster import prefix_relay
 
 SUBMITTED_FROM = "ORCH_SUBMITTED_FROM"  # set for launched agents: the job's folder on the submitting host
 RECEIVER = "ORCH_DASHBOARD"  # set for launched agents: `Dashboard.receiver_for_hosts()`
@@ -45,24 +46,29 @@ def make(
     *,
     insecure: bool,
 ) -> Launcher:
-    """Create a launcher whose agents join the coordinators at `addresses()`. Raises ConfigurationError."""
+    """Create a launcher whose agents join the coordinators at `addresses()`. Raises ConfigurationError.
+
+    The agents get those of the job's secrets that this process has. A process that starts agents must have all of them.
+    """
     cluster = spec.cluster
     assert cluster is not None
     command = AgentCommand(
         spec.name,
-        cluster.python,
+        cluster.agent_python or cluster.python,
         ("--join", ",".join(addresses()), *(["--insecure"] if insecure else [])),
         cluster.directory,
         folder / TOKEN,
         folder / OUTPUTS,
-        {**environment, SUBMITTED_FROM: cluster.folder},
+        {**environment, **spec.variables, SUBMITTED_FROM: cluster.folder},
         grace_s=cluster.grace_s,
         spares=cluster.spares,
         job_folder=Path(cluster.folder),
         sends_script=bool(cluster.code),
         coordinators=addresses,
         procs_per_worker=spec.procs_per_worker,
-    )
+        prefix=prefix_relay.around(cluster.agent_prefix),
+        is_python_chosen=bool(cluster.agent_python),
+    ).with_variables(",".join(spec.secrets), os.environ)
     return plugins.installed().make_launcher(cluster.backend, cluster.target, cluster.options, command)
 
 

@@ -22,12 +22,14 @@ from orch_runtime.api.cli import (
     JobCommand,
     RunOptions,
     execute_run,
+    exported,
     is_default,
     read_launcher_options,
     read_observers,
     refuse,
     script_to_run,
     unwrap,
+    with_variables,
 )
 from orch_torchrun import restart_args
 from orch_torchrun.cli import flag_values, flags
@@ -73,9 +75,16 @@ class TorchrunCommand(JobCommand):
         flags.refuse_unsupported(given)
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported
         conf = flag_values.rendezvous_options(given["rdzv_conf"])
-        settings = _settings(given, conf)
-        if given["on"] or settings.max_hosts == 1:
-            return execute_run(_options(ctx, _without_rendezvous(given, settings)))
+        with exported(given["env"]):
+            settings = _settings(given, conf)
+            if not given["on"] and settings.max_hosts > 1:
+                return self._meet_hosts(ctx, settings, conf)
+            options = _options(ctx, _without_rendezvous(given, settings))
+        return execute_run(options)
+
+    def _meet_hosts(self, ctx: click.Context, settings: Settings, conf: dict[str, float]) -> int:
+        """Run this host's part of a job that has one command on each host."""
+        given: dict[str, Any] = ctx.params
         if given["detach"]:
             refuse("--detach does not work with one command on each host: use --on, or leave it out")
         from orch_torchrun.cli import rendezvous
@@ -211,7 +220,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     is_alone = settings.max_hosts == 1 and not given["on"]  # more coordinators would only take processor time
     is_name = settings.max_hosts > 1 and JOB_NAME.fullmatch(given["rdzv_id"] or "")
     options = RunOptions(
-        spec,
+        with_variables(spec, given),
         coordinators=1 if is_alone and is_default(ctx, "coordinators") else given["coordinators"],
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],

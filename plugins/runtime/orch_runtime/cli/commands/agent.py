@@ -22,6 +22,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SlotId
 from orch_core.contracts.launch import MACHINE
 from orch_core.network.hosts import own_address, read_addresses
+from orch_runtime.cluster import prefix_relay
 from orch_runtime.frontend.options.network_options import option, token, token_options
 from orch_runtime.frontend.options.run_checks import at_least, default_workers, seconds
 from orch_runtime.messages.status import Offer
@@ -29,7 +30,9 @@ from orch_runtime.messages.status import Offer
 LOOPBACK = "127.0.0.1"
 
 
-def _run_agent(workers: int | None, places: str | None, name: str | None, **given: Any) -> int:
+def _run_agent(workers: int | None, places: str | None, name: str | None, relayed: str | None, **given: Any) -> int:
+    if relayed is not None:
+        prefix_relay.connect(relayed.split(","), click.get_current_context().find_root().obj)
     offer = _offer(workers, places)
     return _join(name or socket.gethostname(), offer, given, fills_host=workers is None and places is None)
 
@@ -136,6 +139,7 @@ command = click.Command(
         ),
         option("--places", metavar="w0,w1,...", help="Run the workers with these names, and no others."),
         option("--name", metavar="NAME", help="This host's name in logs and events. Default: its hostname."),
+        option("--relayed", metavar="NAME,...", hidden=True),  # the variables to take from `prefix_relay`
         *_shared_options(),
     ],
     help="Run workers of a multi-host job on this host. SCRIPT: path of the script on this host, if the coordinators "

@@ -45,6 +45,7 @@ def execute(options: RunOptions) -> int:
 
         if local_daemon.PIPE not in os.environ:
             return local_daemon.start()
+    os.environ.update(options.asked.variables)
     from orch_runtime.agent.folder import home
     from orch_runtime.cli import old_checkpoints
     from orch_runtime.frontend import code_pinning

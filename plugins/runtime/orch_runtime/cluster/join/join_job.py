@@ -29,6 +29,7 @@ from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.agent_runner import log_to, run_agent
+from orch_runtime.frontend.options import job_variables
 from orch_runtime.frontend.options.network_options import check_addresses
 from orch_runtime.frontend.options.run_checks import default_workers, enough_gpus, visible_processes
 from orch_runtime.frontend.output import resume_command
@@ -93,6 +94,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted)) if (known := earlier or shared) is None else known.job.spec
+        job_variables.require_secrets(spec, "it must be in the environment of each host's agent")
+        os.environ.update(spec.variables)  # a launcher has set them too, but a scheduler or a container may drop some
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
         workers = spec.workers + spec.servers
         enough_gpus(spec.procs_per_worker)

@@ -22,6 +22,7 @@ from orch_runtime.agent import folder
 from orch_runtime.agent.folder_upkeep import DASHBOARD
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.report.reporter import Reporter
+from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.frontend.agent_runner import closing_text
 from orch_runtime.frontend.output import dashboard_command, job_outcome
@@ -41,7 +42,8 @@ def attach(path: Path, *, owns: bool, detaches: bool = False, is_new: bool = Fal
 
     Args:
         path: The folder of an agent that is running.
-        owns: Whether Ctrl-C and SIGTERM end the job. Otherwise they detach, as SIGHUP always does.
+        owns: Whether Ctrl-C and SIGTERM end the job. Otherwise they detach, as SIGHUP always does. The job also
+            survives the SIGTERM of a backend that moves this command, as Kubernetes does when it evicts the pod.
         detaches: Whether to return as soon as training has begun.
         is_new: Whether the job has just been submitted, so that nothing about it has been shown yet.
     """
@@ -57,7 +59,7 @@ class _Client:
         self._messages = LogTail(self._announce)
         self._is_child = _is_child(job.agent_pid)
         self._detached: int | None = None  # the exit code
-        self._is_stopping = False
+        self._is_stopping = self._is_moving = False
 
     def run(self, *, detaches: bool) -> int:
         job, display = self._job, self._display
@@ -102,9 +104,23 @@ class _Client:
         if number == signal.SIGHUP or not self._owns:
             self._detached = HUNG_UP if number == signal.SIGHUP else INTERRUPTED
         elif folder.is_held_here(self._path):
-            self._is_stopping = True
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self._job.agent_pid, signal.SIGINT)
+            is_moving = number == signal.SIGTERM and not self._is_stopping and self._is_replaced()
+            self._is_stopping, self._is_moving = not is_moving, is_moving
+            with contextlib.suppress(ProcessLookupError):  # on SIGTERM the agent hands its duties over, and exits
+                os.kill(self._job.agent_pid, signal.SIGTERM if is_moving else signal.SIGINT)
+
+    def _is_replaced(self) -> bool:
+        """Ask the backend whether it is moving this command to another host. Without an answer, it is not."""
+        if not self._job.on:
+            return False
+        try:
+            launcher = launcher_factory.of_job(self._path, self._job, launcher_factory.inherited_variables())
+            try:
+                return launcher.is_submitter_replaced()
+            finally:
+                launcher.detach()
+        except Exception:  # noqa: BLE001 - plugin code must not keep SIGTERM from saving and ending the job
+            return False
 
     async def _watch(self, *, detaches: bool) -> None:
         from orch_runtime.agent.leader_connection import LeaderConnection
@@ -173,6 +189,8 @@ class _Client:
             text = "".join(f"orch: {line}\n" for line in job_outcome.describe(self._path))
             return dashboard_command.closing_line(self._path) + text, max(code, FAILED)
         name = self._job.job
+        if self._is_moving:
+            return f"orch: this command is being restarted on another host, and job {name} continues\n", FAILED
         return f"orch: the agent of this host has exited, but the job may continue: orch attach --job {name}\n", FAILED
 
 

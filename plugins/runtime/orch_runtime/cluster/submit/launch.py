@@ -110,6 +110,8 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequen
         directory=os.getcwd(),
         python=sys.executable,
         code="not packed yet" if on.sends_folder else "",
+        agent_prefix=on.agent_prefix,
+        agent_python=on.agent_python,
     )
     launcher = _launcher(replace(spec, cluster=cluster), on, path, "HOST")
     try:

@@ -28,6 +28,7 @@ from orch_runtime.cluster import launcher_factory, submit_host_state
 from orch_runtime.cluster.submit_host_state import MESSAGES, Submission
 from orch_runtime.frontend.agent_runner import log_to, supervise
 from orch_runtime.frontend.job_dashboard import ENDPOINT, show_dashboard
+from orch_runtime.frontend.options.job_variables import require_secrets
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.shared import DashboardOptions
 from orch_runtime.local.malloc_arenas import use_one_arena
@@ -94,10 +95,11 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_mo
     """Fork the submitting host's agent, which inherits the folder's lock. Call this before gRPC is imported.
 
     `words` are messages for the user. `may_move` allows another address than the earlier agent's. Raises
-    ConfigurationError if the agent cannot have the ports that it needs.
+    ConfigurationError if the agent cannot have the ports or the secrets that it needs.
     """
     own = submit_host_state.read(claimed.path)
     if claimed.is_reattached:
+        require_secrets(job.spec, "export it for the hosts that orch starts, or use orch status, logs or stop")
         own = replace(own, ports=_reserve_again(claimed, job, own.ports, may_move=may_move))
         start_reserve.release(claimed.path)
         submit_host_state.write(claimed.path, own)

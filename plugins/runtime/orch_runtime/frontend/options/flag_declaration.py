@@ -96,6 +96,7 @@ class Flag:
         check: A function that validates the value, and returns it in the form in which it is used.
         variable: The environment variable that sets the option.
         repeatable: The option can be given several times. `PAIRS` implies this.
+        keyed: The option is repeatable, and its sources are merged by the text before each "=". `PAIRS` implies this.
         parent: The option that this one belongs to. When a stronger source changes the parent, this one is dropped.
         works_alone: The option is accepted on the command line without its parent.
         host_specific: The option belongs to the hosts of `--on`, and not only to its launcher.
@@ -123,6 +124,7 @@ class Flag:
     check: Check | None = None
     variable: str | None = None
     repeatable: bool = False
+    keyed: bool = False
     parent: str = ""
     works_alone: bool = False
     host_specific: bool = False
@@ -154,7 +156,7 @@ class Flag:
 
     @property
     def is_keyed(self) -> bool:
-        return self.metavar == PAIRS
+        return self.keyed or self.metavar == PAIRS
 
     @property
     def is_repeatable(self) -> bool:

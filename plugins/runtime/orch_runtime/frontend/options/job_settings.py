@@ -11,6 +11,7 @@ from orch_runtime.frontend.options import required_plugins, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.flag_declaration import DEFAULTS
+from orch_runtime.frontend.options.job_variables import with_variables
 from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.observer_options import read_observers
 from orch_runtime.frontend.options.option_values import OptionValues
@@ -55,7 +56,7 @@ def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunO
     if resumes_there:
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     options = RunOptions(
-        asked,
+        with_variables(asked, given),
         split.own,
         given.get("coordinators", COORDINATORS),
         given["job"],

@@ -25,6 +25,8 @@ class On:
     grace_s: float | None = None  # None lets the backend decide
     counts_coordinators: bool = False  # `--coordinators` was given
     sends_folder: bool = False
+    agent_prefix: tuple[str, ...] = ()
+    agent_python: str = ""  # "" is the backend's default
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend
@@ -58,4 +60,6 @@ def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | No
         None if is_default("grace_s") else given["grace_s"],
         not is_default("coordinators"),
         given["send_folder"],
+        agent_prefix=given.get("agent_prefix") or (),
+        agent_python=given.get("agent_python") or "",
     )

@@ -17,6 +17,7 @@ from orch_runtime.frontend.options import (
     changed_arguments,
     config_file,
     job_settings,
+    job_variables,
     recorded_options,
     required_plugins,
     resumed_job,
@@ -53,7 +54,8 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
     tables = config_file.load(values["config"], values["profile"])
     file = FileOptions(tables, environment | given, switched_off)
 
-    with required_plugins.naming_all(without(combined(*(table.options for table in tables), given), switched_off)):
+    known = without(combined(*(table.options for table in tables), given), switched_off)
+    with required_plugins.naming_all(known), job_variables.exported(known.get("--env", ())):
         selectors, resumed = _search(file, values, split)
     selected, kept = values.updated(selectors), KeptOptions(selectors | given, switched_off)
     earlier = _submission(selected, split)
@@ -64,7 +66,9 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
 
     merged = combined(chosen, kept.options, variables, typed)
     try:
-        options = job_settings.build(values.updated(merged), split, resumed)
+        values = values.updated(merged)
+        with job_variables.exported(values.by_key.get("env", ())):
+            options = job_settings.build(values, split, resumed)
     except (click.UsageError, ConfigurationError) as error:
         if not (sources := file.messages[: bool(chosen)] + kept.messages[: bool(kept.options)]):
             raise

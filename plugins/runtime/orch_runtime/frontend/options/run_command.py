@@ -151,6 +151,7 @@ def _check_command(found: Unwrapped, options: RunOptions, *, is_local: bool) -> 
         if on is not None and found.wrapper is not None:
             per_host = on.per_host or max(1, found.wrapper.processes // found.wrapper.hosts)
             cluster = ClusterSpec(on.backend, on.target, on.options, per_host, code="sent" if on.sends_folder else "")
+            cluster = replace(cluster, agent_prefix=on.agent_prefix, agent_python=on.agent_python)
             spec = replace(spec, cluster=cluster)
         command = torchrun_hint.for_job(spec)
         checks.refuse(f"`orch run` does not support {found.needs_torchrun} in a launch command: use `{command}`")

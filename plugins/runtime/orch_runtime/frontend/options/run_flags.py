@@ -10,6 +10,7 @@ import click
 
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options import variable_checks
 from orch_runtime.frontend.options.flag_declaration import (
     DEFAULTS,
     PAIRS,
@@ -243,6 +244,18 @@ _DECLARATIONS = (
         field="pin", type=click.Choice(["all", "code", "none"]),
     ),
     Flag(
+        "--env", "NAME[=VALUE]", Group.CONFIGURATION, Secrecy.SENSITIVE, Resume.KEPT,
+        "Set an environment variable for the workers on all hosts. Without a value, pass on that of this shell; "
+        "'NCCL_*' passes on several. Can be given several times.",
+        check=variable_checks.variables, keyed=True,
+    ),
+    Flag(
+        "--secret", "NAME", Group.CONFIGURATION, Secrecy.PRIVATE, Resume.ADDABLE,
+        "Pass a variable of this shell on to the workers, and keep its value out of command lines, logs and "
+        "checkpoints. 'AWS_*' passes on several. Can be given several times.",
+        check=variable_checks.secret_names, keyed=True,
+    ),
+    Flag(
         "--resume", SWITCH, Group.COMMON, Secrecy.PUBLIC, Resume.REQUEST,
         "Continue from the newest checkpoint. It is that of --job, or of this script's newest job, whose options "
         "apply unless you give others. With --checkpoint the job may have run on another machine: only its "
@@ -352,6 +365,17 @@ _DECLARATIONS = (
     Flag(
         "--send-folder", SWITCH, Group.HOSTS, Secrecy.PUBLIC, Resume.KEPT,
         "With --on: send the script's folder to the hosts, without what .gitignore lists; at most 100 MB.",
+        parent="--on",
+    ),
+    Flag(
+        "--agent-prefix", "COMMAND", Group.HOSTS, Secrecy.SENSITIVE, Resume.KEPT,
+        "With --on: run orch and the script under this command on each host, such as 'apptainer exec --nv IMAGE'.",
+        check=variable_checks.command_words, parent="--on",
+    ),
+    Flag(
+        "--agent-python", "PATH", Group.HOSTS, Secrecy.PRIVATE, Resume.KEPT,
+        "With --on: Python interpreter on the hosts, or in their container. Default: the path of this command's; on "
+        "Kubernetes, python3.",
         parent="--on",
     ),
     Flag(

@@ -8,9 +8,10 @@ from orch_runtime.frontend.options.flag_declaration import Secrecy
 from orch_runtime.frontend.options.flag_lists import names_where
 from orch_runtime.frontend.options.run_checks import refuse
 from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.variable_checks import PATTERN
 
 HIDDEN = "..."
-SECRET = re.compile(r"(token|secret|passw|credential|key)\w*=|://[^/]*@", re.IGNORECASE)  # in any option's value
+SECRET = re.compile(r"(token(?!izer)|secret|passw|credential|key)\w*=|://[^/]*@", re.IGNORECASE)  # in any value
 
 
 def hide_secrets(words: Sequence[str], *, drops: bool = False) -> list[str]:
@@ -20,9 +21,11 @@ def hide_secrets(words: Sequence[str], *, drops: bool = False) -> list[str]:
     """
     shown, remaining = [], iter(words)
     for word in remaining:
-        name, equals, _ = word.partition("=")
+        name, equals, rest = word.partition("=")
         flag = FLAGS.get(name.replace("_", "-"))
-        if flag is None or flag.secrecy is not Secrecy.SECRET:
+        if flag is FLAGS["--secret"] and (value := rest if equals else next(remaining, None)) is not None:
+            shown += [name, value if PATTERN.fullmatch(value) else HIDDEN]  # NAME=VALUE is about to be refused
+        elif flag is None or flag.secrecy is not Secrecy.SECRET:
             shown.append(word)
         elif (equals or next(remaining, None) is not None) and not (drops and flag.is_kept):
             shown += [name, HIDDEN]

@@ -59,7 +59,7 @@ class OtherPlaces:
         if spec is None or backend in ("", "slurm") or scheme_of(spec.checkpoint) not in VARIABLES:
             return text  # the workers have the variables of the user's shell, or need none
         pattern = VARIABLES[scheme_of(spec.checkpoint)]
-        return f"{text}. If only your shell has the variables, send them with --on-opt 'env={pattern}'"
+        return f"{text}. If only your shell has the variables, send them with --secret '{pattern}'"
 
 
 NOWHERE = OtherPlaces()

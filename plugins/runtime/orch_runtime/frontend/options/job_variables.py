@@ -1,0 +1,109 @@
+"""The environment variables that `--env` and `--secret` give a job.
+
+The values of `--env` are fixed when a run starts, and are part of its `JobSpec`. Of a secret, the `JobSpec` has only
+the name. Each process that starts agents or workers takes the value from its own environment.
+"""
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.frontend.options.flag_lists import names_where
+from orch_runtime.frontend.options.run_checks import refuse
+from orch_runtime.frontend.options.run_flags import FLAGS
+from orch_runtime.frontend.options.variable_checks import NAME, literals
+
+#: The variables that orch sets or removes for a job's processes.
+OF_ORCH = re.compile(
+    r"ORCH_(HOME|JOB|TOKEN|MACHINE|WORKER|COORDINATORS|SUBMITTED_FROM)|(LOCAL_|GROUP_)?RANK|(LOCAL_)?WORLD_SIZE"
+    r"|MASTER_(ADDR|PORT)"
+)
+
+
+def with_variables(spec: JobSpec, given: Mapping[str, Any]) -> JobSpec:
+    """Return `spec` with the variables and secrets of click's parameters. Raises a usage error if one is not set."""
+    texts, named = given.get("env", ()), given.get("secret", ())
+    written = literals(texts)
+    if both := sorted(written.keys() & {*named}):
+        refuse(f"--env {both[0]}=... and --secret {both[0]} exclude each other: give one of them")
+    secrets = [name for name in _expand("--secret", named) if name not in written]
+    copied = _expand("--env", [text for text in texts if "=" not in text and text not in written])
+    variables = {name: os.environ[name] for name in copied if name not in secrets} | written
+    for name in (*variables, *secrets):
+        _check(name, variables.get(name, os.environ.get(name, "")))
+    if not spec.mode and "PYTHONHASHSEED" in variables:
+        refuse("orch derives PYTHONHASHSEED from the job's seed: give --seed instead")
+    return replace(spec, variables=variables, secrets=tuple(secrets))
+
+
+def require_secrets(spec: JobSpec, advice: str) -> None:
+    """Raise ConfigurationError, which ends with `advice`, if this process lacks a secret of the job."""
+    if missing := [name for name in spec.secrets if not os.environ.get(name)]:
+        raise ConfigurationError(
+            f"job {spec.name} needs {', '.join(missing)} (--secret), which is not set here: {advice}"
+        )
+
+
+@contextmanager
+def exported(texts: Sequence[str]) -> Iterator[None]:
+    """Set the variables of `--env NAME=VALUE` meanwhile, because they may select GPUs or a bucket's server."""
+    values = literals(texts)
+    before = {name: os.environ.get(name) for name in values}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+
+def _expand(option: str, names: Iterable[str]) -> list[str]:
+    """Return the variables of this process that `names` select. An empty secret counts as missing."""
+    present = sorted(
+        name for name, value in os.environ.items() if NAME.fullmatch(name) and (value or option == "--env")
+    )
+    found: list[str] = []
+    for name in names:
+        stem, star, _ = name.partition("*")
+        matches = [one for one in present if one == name or (star and one.startswith(stem) and not _is_reserved(one))]
+        if not matches:
+            refuse(_missing(option, name))
+        found += matches
+    return [*dict.fromkeys(found)]
+
+
+def _missing(option: str, name: str) -> str:
+    if option == "--secret" and (not name.isupper() or name in os.environ.values()):  # it may be a value
+        return "--secret names a variable that is not set here: export the variable, and give its name without a $"
+    if name.endswith("*"):
+        return f"{option} '{name}' matches no variable here: export them first"
+    if option == "--secret":
+        return f"--secret {name} is empty or not set here: export {name} first"
+    return f"--env {name} is not set here: export {name} first, or give --env {name}=VALUE"
+
+
+def _is_reserved(name: str) -> bool:
+    return bool(OF_ORCH.fullmatch(name) or _option_of(name))
+
+
+def _option_of(name: str) -> str:
+    return "".join(names_where(lambda flag: flag.variable == name))
+
+
+def _check(name: str, value: str) -> None:
+    if option := _option_of(name):
+        refuse(f"{name} sets an option of orch, and cannot be passed to the job: give {option} {FLAGS[option].metavar}")
+    if OF_ORCH.fullmatch(name):
+        refuse(f"orch sets {name} for the job's processes itself: leave it out of --env and --secret")
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        refuse(f"the value of {name} is not valid UTF-8: encode it, for example with base64")
