@@ -57,7 +57,6 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
 #: The hook that a plugin of each kind may implement instead of the hook in `FACTORIES`.
 OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel", "loader": "orch_make_loader"}
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
-BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
 
 logger = logging.getLogger(__name__)
 

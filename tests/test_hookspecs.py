@@ -8,7 +8,9 @@ import pluggy
 import pytest
 
 from orch_core import hookspecs
-from orch_core.plugins import BROADCASTS, FACTORIES, OTHER_FACTORIES
+from orch_core.plugins import FACTORIES, OTHER_FACTORIES
+
+BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
 
 PAGE = Path(__file__).parents[1] / "docs/reference/hooks.md"
 HOOKS = [function for name, function in vars(hookspecs).items() if name.startswith("orch_") and callable(function)]

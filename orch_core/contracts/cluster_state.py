@@ -337,6 +337,7 @@ class Event:
         checkpoint: The name of the checkpoint that the event is about.
         lost_steps: The number of training steps that have to be computed again.
         number: The event's index among the events that the coordinators recorded since the job was started or resumed.
+        node: The scheduler's name for the machine of `host`, such as a Slurm node, if that differs from `host`.
     """
 
     at: float
@@ -357,6 +358,7 @@ class Event:
     checkpoint: str | None = None
     lost_steps: int | None = None
     number: int | None = None
+    node: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -514,6 +516,8 @@ class ClusterState:
     deferred_failure: Failure | None = None  # the error with which the job fails once it has saved its state
     warnings: tuple[str, ...] = ()  # see `Summary.warnings`
     observers: str = field(default="", repr=False)  # `JobFile.observers`, for the agents of other hosts
+    nodes: Mapping[str, str] = field(default_factory=dict)  # `Event.node` of the hosts in use
+    replaced_hosts: int = 0  # the number of new agents that have taken slots from earlier ones
 
     @property
     def reached_step(self) -> GlobalStep:

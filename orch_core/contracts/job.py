@@ -81,7 +81,7 @@ class ClusterSpec:
     code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
     follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
     endpoint: str = ""  # without a backend: the address at which the commands meet
-    scheduler_job: str = ""  # without a backend: the first host's scheduler job, such as "SLURM_JOB_ID=7"
+    scheduler_job: str = ""  # without a backend, or in a Slurm allocation: the first host's scheduler job
     keeps_hosts: bool = False  # see `Launcher.keeps_hosts`
     lasting_folders: tuple[str, ...] | None = None  # see `Launcher.lasting_folders`
     agent_prefix: tuple[str, ...] = ()  # the words of `--agent-prefix`
@@ -181,6 +181,8 @@ class JobSpec:
         main_timeout_s: The seconds that a job may wait for a dead main worker's replacement. With 0, it keeps training.
         variables: The environment variables that `--env` sets for the job's agents and workers.
         secrets: The names of the variables that `--secret` passes on. Their values are only in the environment.
+        requeue: Whether SIGUSR1 and SIGUSR2 stop the job and requeue the Slurm job in which it runs.
+        max_resubmits: How often that may happen, or each launched host may be replaced. None means no limit.
     """
 
     name: JobName
@@ -243,6 +245,8 @@ class JobSpec:
     pin: str = "all"
     variables: Mapping[str, str] = field(default_factory=dict)
     secrets: tuple[str, ...] = ()
+    requeue: bool = False
+    max_resubmits: int | None = None
 
     @property
     def coordinators_move(self) -> bool:

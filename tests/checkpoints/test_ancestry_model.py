@@ -13,7 +13,7 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_runtime.checkpoints import doubts, exports, manifests, runs, starts, tensor_pool
-from orch_runtime.cli import old_checkpoints
+from orch_runtime.frontend.resume import start_record
 from orch_runtime.frontend.resume.find_checkpoints import StoredRuns, first
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.names import name_of, run_id
@@ -221,7 +221,7 @@ class History:
         self.clock, self.args = self.clock + 1, training.args
         tip = state or self.line(training)[-1]
         assert resumed.names[-1] == tip.name, "the job resumes from another checkpoint"
-        old_checkpoints.record_start(self.store, self.spec(self.args), self.clock, resumed)
+        start_record.write(self.store, self.spec(self.args), self.clock, resumed)
         if (
             starts.key_of(record := starts.start_of(run_id(self.clock), self.facts(), resumed.origins))
             not in self.store.objects

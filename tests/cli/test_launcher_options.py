@@ -27,7 +27,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (["--dry-run"], "--dry-run has no effect without --on ENGINE"),
         (["--on", "ssh:h1", "--workers", "2", "--spare-hosts", "-1"], "--spare-hosts must be at least 0"),
         (["--on", "ssh:h1"], "--on needs --workers N"),
-        (["--on", "ssh:h1", "--workers", "2", "--resume-from", "best"], "use --resume"),
+        (["--on", "ssh:h1", "--workers", "2", "--resume-from", "best"], "a checkpoint that this host can read"),
         (["--on", "ssh:h1", "--workers", "2", "--per-host", "0"], "--per-host must be at least 1, not 0"),
         (["--on", "ssh", "--workers", "2"], "--on ssh needs hosts"),
         (["--on", "h1,h2"], "ssh"),

@@ -11,6 +11,7 @@ from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.cli import old_checkpoints
 from orch_runtime.cli.commands import run as run_command
 from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.resume import start_record
 from orch_runtime.frontend.resume.find_checkpoints import store_of
 from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.protocol.checkpoint.records import Start
@@ -32,7 +33,7 @@ class Runs:
         spec, origins = options.spec(folder.path.name), options.resumed.origins if options.resumed else ()
         self.path, self.store = folder.path, store_of(folder.path, spec)
         if options.resumed:
-            old_checkpoints.record_start(self.store, spec, self.clock, options.resumed)
+            start_record.write(self.store, spec, self.clock, options.resumed)
         folder.describe(spec, 1, resume_command.resumed("run", options, spec.name), started_at=self.clock)
         folder.close()
         facts = starts.facts_of(spec, self.clock) | {"source": "same"}

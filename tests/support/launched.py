@@ -142,20 +142,21 @@ class Launched:
         """Poll the job's status until it satisfies `truth`, and return that status."""
 
         def look() -> Status | None:
-            if (status := self._ask()) and truth(status):
+            if (status := self.status()) and truth(status):
                 return status
             assert not (status and status.get("summary") and status["started_at"] > self._launched_at), self.output()
             return None
 
         return wait_until(
-            look, lambda: f"{self.output()[-5000:]}\nstatus: {self._ask()}", timeout_s=HANG_S, interval_s=0.15
+            look, lambda: f"{self.output()[-5000:]}\nstatus: {self.status()}", timeout_s=HANG_S, interval_s=0.15
         )
 
     def until(self, truth: Callable[[], object]) -> None:
         """Poll until `truth()` holds, without asking for the job's status, which would fetch its output."""
         wait_until(truth, lambda: self.output()[-5000:], timeout_s=HANG_S, interval_s=0.25)
 
-    def _ask(self) -> Status | None:
+    def status(self) -> Status | None:
+        """Return the job's status, or None if there is no job yet."""
         if self._asker is None:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             self._asker = self._host.popen(

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
-from orch_runtime.local import code_archive, proc, setup_files
+from orch_runtime.local import code_archive, proc, setup_files, user_signals
 from orch_runtime.worker import fork_server, forking, script_loader
 from orch_runtime.worker.internals.fork_as_sibling import clone
 from orch_testing import netns
@@ -153,6 +153,8 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
         os.setsid()
     if order.leads_group:
         os.setpgid(0, 0)
+    if order.is_wrapped:
+        user_signals.ignore()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     if order.starts_jobs:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -73,6 +73,7 @@ class Order:
     ends_with_parent: bool
     network: str = ""  # the file of another network namespace
     leads_group: bool = False
+    is_wrapped: bool = False  # by `exec_wrapper`
 
     @property
     def starts_jobs(self) -> bool:
@@ -203,6 +204,7 @@ class Popen(subprocess.Popen[Any]):
             is_launched or preexec_fn is not None,
             network,
             leads_group=group == 0,
+            is_wrapped=is_launched,
         )
         given = [number if pipe == -1 else pipe for number, pipe in enumerate((pipes[0], pipes[3], pipes[5]))]
         modules = preloads.modules_for(command, cwd or ".", environment)

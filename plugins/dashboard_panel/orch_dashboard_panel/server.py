@@ -288,7 +288,9 @@ def _addresses_in(folder: Path) -> Addresses | None:
 
 
 def end_with_signals(ended: asyncio.Event) -> None:
-    """Make SIGTERM and SIGINT set the event `ended`."""
+    """Make SIGTERM and SIGINT set the event `ended`, and ignore the signals that warn of a time limit."""
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
 

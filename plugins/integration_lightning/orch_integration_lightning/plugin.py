@@ -7,6 +7,7 @@ import functools
 import importlib
 import inspect
 import os
+import signal
 import sys
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -58,7 +59,7 @@ def adopt(framework: str) -> None:
     PATCH.hook(
         module.strategies.StrategyRegistry.register, OnOrch.strategy_name, strategy, description="trains on orch"
     )
-    environment = importlib.import_module(f"{framework}.plugins.environments").ClusterEnvironment
+    environments = importlib.import_module(f"{framework}.plugins.environments")
     kind = module.Trainer
     plain_init, plain_fit = kind.__init__, kind.fit
 
@@ -76,7 +77,9 @@ def adopt(framework: str) -> None:
         orch_adapters.claim_folder(folders.root)
         options["default_root_dir"] = folders.root
         given = plugins if isinstance(plugins, list | tuple) else [plugins]
-        kept = [one for one in given if one is not None and not isinstance(one, environment)]
+        chosen = next((one for one in given if isinstance(one, environments.ClusterEnvironment)), None)
+        _keep_requeueing(chosen, environments.SLURMEnvironment)
+        kept = [one for one in given if one is not None and not isinstance(one, environments.ClusterEnvironment)]
         plain_init(self, *args, strategy=strategy, plugins=kept or None, devices=1, num_nodes=1, **options)
 
     @functools.wraps(plain_fit)
@@ -111,6 +114,20 @@ def _count(devices: Any) -> int:
     if isinstance(devices, list | tuple):
         return max(1, len(devices))
     return max(1, devices) if isinstance(devices, int) else 1
+
+
+def _keep_requeueing(chosen: Any, slurm: Any) -> None:
+    """Have orch requeue the Slurm job if Lightning would, given the script's `chosen` cluster environment or None."""
+    from orch_runtime.api.training import adapter_session
+
+    if chosen is None and slurm.detect():
+        number = signal.SIGUSR1
+    elif isinstance(chosen, slurm) and chosen.auto_requeue:
+        number = signal.Signals(chosen.requeue_signal)
+    else:
+        return
+    if not callable(signal.getsignal(number)):  # Lightning leaves the script's own handler alone
+        adapter_session().requeue_at(number)
 
 
 @functools.cache

@@ -16,6 +16,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachabl
 from orch_core.contracts.launch import AgentState
 
 ANSWER_S = 30.0
+KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL
 #: Variables that would hide jobs or nodes from orch, or change what a submission is.
 INTERFERING = ("SQUEUE_*", "SCANCEL_*", "SINFO_*", "SBATCH_ARRAY_INX", "SBATCH_WAIT")
 #: Variables that Slurm sets inside an allocation.
@@ -79,6 +80,16 @@ class Commands:
         """Return a number from the cluster's slurm.conf, or `default` if the cluster does not show it."""
         found = re.search(rf"^{name}\s*=\s*(\d+)", self._configuration, re.MULTILINE)
         return int(found[1]) if found else default
+
+    @property
+    def kill_wait_s(self) -> int:
+        """The cluster's time from SIGTERM to SIGKILL."""
+        return self.setting("KillWait", KILL_WAIT_S)
+
+    @property
+    def preempts(self) -> bool:
+        """Whether the cluster may preempt jobs."""
+        return bool(re.search(r"^PreemptType\s*=\s*preempt/(?!none)", self._configuration, re.MULTILINE))
 
     def has_job_default(self, name: str, partitions: Sequence[str]) -> bool:
         """Return whether the site sets a default such as DefCpuPerGPU in all `partitions`, or in its default one."""

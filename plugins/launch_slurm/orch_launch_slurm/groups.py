@@ -19,10 +19,12 @@ from orch_launch_slurm.commands import Commands, Job
 #: The signal that asks a member to leave. Slurm sends a signal to every process of a step, and they ignore this one.
 LEAVE = "URG"
 STEP = "orch-"  # of a step's name; the member's index follows
-# The step's task. It turns the first LEAVE into one SIGTERM for the agent, and outlasts a SIGTERM for all processes.
+# The step's task. It turns the first LEAVE into SIGTERM, and passes signals on: some sites signal only the task.
 TASK = (
-    'exec >>"$0" 2>&1; trap : TERM; "$@" & agent=$!; '
-    f"trap 'trap : {LEAVE}; kill $agent' {LEAVE}; while kill -0 $agent 2>/dev/null; do wait $agent; done; exit 0"
+    'exec >>"$0" 2>&1; trap : TERM USR1 USR2; "$@" & agent=$!; '
+    f"trap 'trap : {LEAVE} TERM; kill $agent' {LEAVE} TERM; "
+    "trap 'kill -USR1 $agent' USR1; trap 'kill -USR2 $agent' USR2; "
+    "while kill -0 $agent 2>/dev/null; do wait $agent; done; exit 0"
 )
 SRUN = "srun --nodes=1 --ntasks=1 --overlap --no-kill --cpu-bind=none --mpi=none --export=ALL"
 PER_NODE = {"gpus": "gpus-per-node", "ntasks": "ntasks-per-node"}  # options that count for the whole job
@@ -47,7 +49,8 @@ def script(output: str, command: str) -> str:
     """
     step = f'{SRUN} --nodelist="$node" --job-name={STEP}$index sh -c {shlex.quote(TASK)} {output} {command}'
     return (
-        'index=0; for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do member=$SLURM_JOB_ID-$index; '
+        'trap "" USR1 USR2; index=0; '
+        'for node in $(scontrol show hostnames "$SLURM_JOB_NODELIST"); do member=$SLURM_JOB_ID-$index; '
         f'{{ trap : TERM; why=$({step} 2>&1) || echo "$why" >>{output}; }} & index=$((index + 1)); done; '
         "trap : TERM; until wait; do :; done"
     )

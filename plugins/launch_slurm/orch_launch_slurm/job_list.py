@@ -12,8 +12,15 @@ from orch_launch_slurm.groups import Groups, job_of
 
 PREFIX = "slurm-"  # of an agent's name; its ID follows
 NEVER = float("-inf")
+ASK_S = 3.0  # polling more often would burden the Slurm controller
+QUIET_S, SLOWEST = 60.0, 10  # the interval grows by ASK_S for each QUIET_S without a change, up to so many times
 
 logger = logging.getLogger(__name__)
+
+
+def interval_s(changed_at: float) -> float:
+    """Return the time between two calls of squeue, given the monotonic time of the last change or request."""
+    return ASK_S * min(max((time.monotonic() - changed_at) / QUIET_S, 1), SLOWEST)
 
 
 class JobList:

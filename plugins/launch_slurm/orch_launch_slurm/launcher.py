@@ -21,17 +21,15 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.launch import MACHINE, AgentCommand, AgentState, GroupLauncher
-from orch_launch_slurm import groups
+from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
+from orch_launch_slurm import agent_script, groups
 from orch_launch_slurm.commands import OF_CLUSTER, Commands
 from orch_launch_slurm.groups import job_of
-from orch_launch_slurm.job_list import PREFIX, JobList
-from orch_launch_slurm.options import MARGIN_S, WARNING_S, checked, gpus, warning_s
+from orch_launch_slurm.job_list import PREFIX, JobList, interval_s
+from orch_launch_slurm.options import checked, default_grace_s, gpus, warning_s
 from orch_launch_slurm.placement import Placement
+from orch_launch_slurm.preemptions import Preemptions
 
-KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL
-ASK_S = 3.0  # polling more often would burden the Slurm controller
-QUIET_S, SLOWEST = 60.0, 10  # the interval grows by ASK_S for each QUIET_S without a change, up to so many times
 SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
 NOT_FOR_NODES = ("Assoc", "BeginTime", "Dependency", "JobHeld", "PartitionDown", "PartitionInactive", "QOS")  # reasons
 TOO_LARGE = re.compile(r"PartitionConfig|PartitionNodeLimit|Max\w*PerJob")  # reasons for which a job waits for ever
@@ -48,8 +46,7 @@ class Slurm(GroupLauncher):
             raise ConfigurationError("--on slurm needs the program sbatch, which is not here: use a login node")
         self._options, self._agent = checked(options, os.environ, agent.grace_s), agent
         self._commands = Commands({**os.environ, **agent.environment})
-        self._outputs = agent.job_folder / "agents" if agent.job_folder else agent.outputs
-        self._token_file = agent.job_folder / "token" if agent.job_folder else agent.token_file
+        self._outputs = agent_script.outputs_of(agent)
         self._environment_file = self._outputs / "environment.json"
         self._is_prepared = False  # whether this launcher has saved or loaded that file
         self._just_submitted: set[str] = set()  # the caller must see even a job that fails at once
@@ -67,9 +64,7 @@ class Slurm(GroupLauncher):
         return next((address for address, _ in self._commands.table("sinfo", "--Node", fields="oN")), "")
 
     def default_grace_s(self) -> float:
-        """Return a time that ends before Slurm kills an agent, both at its time limit and after `scancel`."""
-        limit_s = min(self._kill_wait_s, warning_s(self._options, None), WARNING_S)
-        return max(limit_s - MARGIN_S, limit_s / 2, 1.0)
+        return default_grace_s(self._options, self._commands.kill_wait_s)
 
     def take_over(self) -> None:
         """Adopt the submitting host's environment, and check that Slurm accepts jobs from this node."""
@@ -121,6 +116,8 @@ class Slurm(GroupLauncher):
         self._split_large_groups()
         self._lift_exclusions()
         self._list.tidy_groups()
+        singles = [one for one, job in self._list.agents.items() if job.is_running and one == job_of(one)]
+        self._preemptions.look(singles)
         states = dict.fromkeys([*self._list.unlisted, *self._just_submitted], AgentState.PENDING)
         states |= {one: job.agent_state for one, job in self._list.agents.items() if job.agent_state}
         self._just_submitted.clear()
@@ -148,7 +145,7 @@ class Slurm(GroupLauncher):
     def stop(self, name: str) -> None:
         """Send an agent SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default)."""
         if agent := _id(name):
-            self._list.stop(agent, self._kill_wait_s)
+            self._list.stop(agent, self._commands.kill_wait_s)
 
     def preview(self, count: int, workers: int) -> str:
         return self._with_warning([shlex.join(self._sbatch(self._placement(), workers, {}))] * count)
@@ -171,31 +168,22 @@ class Slurm(GroupLauncher):
 
     @functools.cached_property
     def _run_id(self) -> str:
-        """A name for this run of the job, derived from its token, which every run makes anew."""
-        try:
-            token = self._agent.token_file.read_text().strip()
-        except FileNotFoundError:  # a dry run
-            token = ""
-        return hashlib.sha256(token.encode()).hexdigest()[:8]
+        return agent_script.run_id(self._agent)
 
     @property
     def _job_name(self) -> str:
         folder = hashlib.sha256(str(self._outputs).encode()).hexdigest()[:8]  # another may have a job of the same name
         return f"orch-{self._agent.job}-{folder}-{self._run_id}"
 
-    @property
-    def _kill_wait_s(self) -> int:
-        return self._commands.setting("KillWait", KILL_WAIT_S)
-
     def _with_warning(self, lines: Sequence[str]) -> str:
         return "\n".join([*lines, f"# {warning}"] if (warning := self._grace_warning()) else lines)
 
     def _grace_warning(self) -> str:
-        if self._agent.grace_s is None or self._agent.grace_s <= self._kill_wait_s:
+        if self._agent.grace_s is None or self._agent.grace_s <= self._commands.kill_wait_s:
             return ""
         return (
             f"--grace {self._agent.grace_s:g} holds at a time limit, but this cluster kills a cancelled or preempted "
-            f"job after {self._kill_wait_s} s (KillWait)"
+            f"job after {self._commands.kill_wait_s} s (KillWait)"
         )
 
     def _prepare(self) -> None:
@@ -272,7 +260,7 @@ class Slurm(GroupLauncher):
             "ntasks": "1",
             **({"cpus-per-task": str(cpus)} if cpus else {}),
             "signal": f"B:TERM@{before_limit_s}",
-            "chdir": str(self._outputs) if self._agent.sends_script else self._agent.directory,
+            "chdir": agent_script.first_directory(self._agent),
             "output": f"{str(self._outputs).replace('%', '%%')}/{PREFIX}%j.out",
             **self._options,
             **more,
@@ -283,18 +271,11 @@ class Slurm(GroupLauncher):
         return ["sbatch", "--parsable", "--no-requeue", *words, f"--wrap={self._script(workers, is_group=size > 0)}"]
 
     def _script(self, workers: int, *, is_group: bool) -> str:
-        """Return a job's script. That of a single agent ends with `exec`, so that signals reach the agent."""
-        token_file, directory = shlex.quote(str(self._token_file)), shlex.quote(self._agent.directory)
+        """Return a job's script."""
+        token_file = shlex.quote(str(agent_script.token_file_of(self._agent)))
         # A job that is still queued when the next run starts in this folder must not join that run.
         check = f"printf %s $(cat {token_file}) | sha256sum | grep -q ^{self._run_id} || exit"
-        steps = [f"export {MACHINE}=$SLURMD_NODENAME"]
-        if self._agent.sends_script:
-            steps.append(f"mkdir -p {directory} 2>/dev/null && [ -w {directory} ] && cd {directory}")
-        name = f"{PREFIX}{'$0' if is_group else '$SLURM_JOB_ID'}"
-        before, _, after = shlex.join(self._agent.argv("NAME", workers)).rpartition(
-            " NAME "
-        )  # a prefix may have it too
-        on_node = "; ".join([*steps, f"exec {before} {name} {after} --token-file {token_file}"])
+        on_node = agent_script.on_node(self._agent, f"{PREFIX}{'$0' if is_group else '$SLURM_JOB_ID'}", workers)
         if is_group:
             output = f"{shlex.quote(str(self._outputs))}/{PREFIX}$member.out"
             return f"{check}; {groups.script(output, f'sh -c {shlex.quote(on_node)} $member')}"
@@ -306,10 +287,14 @@ class Slurm(GroupLauncher):
     def _list(self) -> JobList:
         return JobList(self._commands, self._job_name, self._outputs)
 
+    @functools.cached_property
+    def _preemptions(self) -> Preemptions:
+        return Preemptions(self._commands)
+
     @property
     def _interval_s(self) -> float:
         """The time between two calls of squeue. The loss of an agent leads to a submission, which resets it."""
-        return ASK_S * min(max((time.monotonic() - self._list.changed_at) / QUIET_S, 1), SLOWEST)
+        return interval_s(self._list.changed_at)
 
     def _waiting(self) -> Sequence[str]:
         return [one for one, job in self._list.agents.items() if job.state == "PD"]

@@ -48,6 +48,12 @@ def warning_s(options: Mapping[str, str], grace_s: float | None) -> int:
     return max(WARNING_S, math.ceil(grace_s or 0) + MARGIN_S)
 
 
+def default_grace_s(options: Mapping[str, str], kill_wait_s: int) -> float:
+    """Return a time that ends before Slurm kills an agent, both at its time limit and after `scancel`."""
+    limit_s = min(kill_wait_s, warning_s(options, None), WARNING_S)
+    return max(limit_s - MARGIN_S, limit_s / 2, 1.0)
+
+
 def gpus(options: Mapping[str, str]) -> int:
     """Return the number of GPUs that each agent asks for, or 0."""
     names = ("gpus-per-node", "gpus", "gpus-per-task")  # an agent has one node and one task

@@ -14,7 +14,7 @@ import pytest
 
 from cluster import Cluster
 from orch_core.contracts.launch import AgentCommand, AgentState
-from orch_launch_slurm import launcher
+from orch_launch_slurm import job_list
 from orch_launch_slurm.commands import Commands
 from orch_launch_slurm.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
@@ -66,7 +66,7 @@ def until(truth):
 
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     with tempfile.TemporaryDirectory(prefix="slurm-") as folder, Hosts(f"a{NODES}") as found:
         for index in range(8):
             Path(folder, f"gpu{index}").symlink_to(os.devnull)

@@ -10,7 +10,7 @@ import pytest
 
 from cluster import Cluster
 from orch_core.contracts.launch import AgentCommand
-from orch_launch_slurm import launcher
+from orch_launch_slurm import job_list, launcher
 from orch_launch_slurm.commands import Commands, list_jobs
 from orch_launch_slurm.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
@@ -32,7 +32,7 @@ pytestmark = [
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hosts]:
     """Yield a controller `a` and three nodes with two processors each."""
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     with tempfile.TemporaryDirectory(prefix="slurm-") as folder, Hosts(("a", "b", "c", "d")) as found:
         monkeypatch.setenv("SLURM_CONF", Cluster(found, Path(folder)).environment["SLURM_CONF"])
         yield found

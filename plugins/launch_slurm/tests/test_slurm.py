@@ -129,7 +129,7 @@ def test_an_agent_is_dead_only_when_its_job_has_ended(site: Site, monkeypatch) -
     names = ["slurm-9", "slurm-7", "slurm-8", "slurm-6", "by-hand"]
     assert [name for name in names if slurm.is_dead(name)] == ["slurm-8", "slurm-6"]
     site.queue("7|CA|a|None")
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     assert slurm.is_dead("slurm-7")
 
 
@@ -253,7 +253,7 @@ def test_jobs_exclude_each_others_nodes_until_they_have_waited(site: Site, monke
     slurm.agents()
     assert not site.typed("scontrol update")
     monkeypatch.setattr(launcher, "SPREAD_S", 0.0)
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     slurm.agents()
     slurm.agents()
     assert site.typed("scontrol update") == [f"scontrol update JobId={n} ExcNodeList=d" for n in (101, 102)]
@@ -271,7 +271,7 @@ def test_a_job_that_still_waits_shares_the_nodes_with_later_ones(site: Site) -> 
 
 def test_jobs_stay_apart_while_they_wait_for_something_else_than_a_node(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(launcher, "SPREAD_S", 0.0)
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     site.nodes(a="", b="")
     slurm = site.launcher({})
     slurm.start(2, 1)
@@ -441,7 +441,7 @@ def test_agents_stay_on_the_node_that_the_user_names(site: Site) -> None:
 
 
 def test_the_members_of_a_group_start_and_end_one_by_one(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    monkeypatch.setattr(job_list, "ASK_S", 0.0)
     site.write(queue=f"7|R|n1,n2,n3|None|{site.job_name()}-x3\n", steps="7.batch|n1|batch\n7.1|n1|orch-0\n")
     (site.folder / "agents" / "slurm-7-1.out").touch()
     slurm = site.launcher()

@@ -86,7 +86,9 @@ def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launc
     job.run("scontrol", "update", "PartitionName=main", "State=UP")
     job.wait_for(lambda status: has_replaced(status, second))
 
-    lost_hosts.finish(job, workers=2)
+    summary = lost_hosts.finish(job, workers=2)
+    assert summary["history"]["lost_workers"] == 0, job.orch("history")
+    assert not any("died" in view["reason"] for view in summary["views"])
     job.until(lambda: not allocations(job, "PD,R,CG"))
 
 

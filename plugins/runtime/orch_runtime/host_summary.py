@@ -134,3 +134,9 @@ def _host(name: str, rows: Sequence[Row], problems: Mapping[str, int]) -> Host:
     step = min((row["step"] for row in members if row.get("step") is not None), default=None)
     pass_ms = max((row.get("pass_ms") or 0.0 for row in members), default=0.0)
     return Host(name, len(rows), len(members), slot_ranges(row["id"] for row in rows), step, pass_ms, problems)
+
+
+def with_node(host: str, nodes: Mapping[str, str]) -> str:
+    """Return a host's name for a message, such as `gpu-12 (slurm-7)`. `nodes` has the machines of launched hosts."""
+    node = nodes.get(host)
+    return host if node is None or host.startswith(f"{node}-") else f"{node} ({host})"

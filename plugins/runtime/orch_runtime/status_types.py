@@ -32,6 +32,7 @@ class HostRow(TypedDict):
     room: int
     workers: int
     free: int
+    node: NotRequired[str]  # the scheduler's name for its machine
 
 
 class CoordinatorRow(TypedDict):
@@ -182,6 +183,7 @@ class ReaderFields(TypedDict, total=False):
     end: Mapping[str, object] | None  # job_outcome.End
     summary: Mapping[str, object]  # as any release has stored it
     message: str
+    runs_on: str  # the only host on which the job answers, if that is not this one
     silent_workers: list[str]
     problems: list[ProblemRow]
     story: list[StoryRow]

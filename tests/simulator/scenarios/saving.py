@@ -245,6 +245,7 @@ def all_workers_are_told_to_end(play: Play) -> None:
     play.when(play.applies("w0.1", 10), play.end_all)
     play.when(play.passes("saved alone", "w0.1", "w1.1", "w2.1"), play.reached)
     play.loses_nothing()
+    play.expect("no view reports deaths", lambda: all("died" not in v.reason for v in play.cluster_state.history))
 
 
 @_saves_at_the_end(workers=3, coordinators=1, start_up_s=3.0, save_every_s=20.0, grace_s=6.0)

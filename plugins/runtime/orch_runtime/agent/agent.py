@@ -24,7 +24,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.summary import Summary
-from orch_runtime.agent import health_check, scaled_workers
+from orch_runtime.agent import health_check, saved_states, scaled_workers
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
@@ -48,10 +48,11 @@ from orch_runtime.agent.spawn.fork_client import ForkClient
 from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.stack_sender import StackSender
+from orch_runtime.agent.warning_signals import WarningSignals
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.curves.file_format import run_folder
-from orch_runtime.local import network_interfaces, setup_files
+from orch_runtime.local import network_interfaces, setup_files, slurm_allocation, user_signals
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.messages.status import Offer, Progress
@@ -109,6 +110,7 @@ class Agent:
     * `CodeKeeper` provides the code and arguments for new workers.
     * `FolderUpkeep` keeps the job's folder small, and notices a full disk.
     * `Shutdown` decides when and how the job ends on this host.
+    * `WarningSignals` responds to SIGUSR1 and SIGUSR2.
     * `EventReporter` passes events to the event log, telemetry and plugins.
     """
 
@@ -188,6 +190,13 @@ class Agent:
         self._leaderless = LeaderlessWatch(
             folder.path, self._host, lambda: self._reporter.read_steps(), self.in_background
         )
+        self._warnings = WarningSignals(
+            self._current_job,
+            lambda: self._leader_connection.cluster_state,
+            lambda: self._workers.processes,
+            self._spawner.signals_to_children,
+            self.announce,
+        )
         self.identity = part.agent, self._host
         self.viewers: list[Callable[[JobSnapshot], None]] = [display.show]  # none of them may block
         self._reported_deaths: set[WorkerId] = set()
@@ -202,6 +211,8 @@ class Agent:
         numbers = (signal.SIGINT, signal.SIGTERM, *([signal.SIGHUP] if hangup else []))
         for number in numbers:
             loop.add_signal_handler(number, self._on_signal, number)
+        for number in user_signals.NUMBERS:
+            loop.add_signal_handler(number, self._warnings.receive, number)
         try:
             self._start()
             telemetry.add_source(self._workers.journals.drain)
@@ -222,14 +233,17 @@ class Agent:
             await self._end_coordinators()
         finally:
             self._clean_up()
-            for number in numbers:
+            for number in (*numbers, *user_signals.NUMBERS):
                 loop.remove_signal_handler(number)
                 signal.signal(number, signal.SIG_IGN)  # only the summary is left to print
         return self._outcome()
 
     def close(self, summary: Summary) -> None:
-        """Pass the job's summary to the plugins' `orch_run_ended` hook."""
+        """Pass the job's summary to the plugins' `orch_run_ended` hook, and requeue its Slurm job if that is due."""
         self._event_reporter.end(summary)
+        state, agent = self._leader_connection.cluster_state, self._part.agent
+        if not summary.left and (agent is None or (state is not None and state.manager == agent)):
+            self._warnings.end_slurm_job(summary)
 
     # ---------------------------------------------------------------- event handlers
 
@@ -248,6 +262,11 @@ class Agent:
         """Queue a call on a background thread that is allowed to block on the disk."""
         self._event_reporter.tasks.do(task, *arguments)
 
+    def _current_job(self) -> JobFile:
+        """Return the job's description with the coordinators' current addresses."""
+        state = self._leader_connection.cluster_state
+        return self._job if state is None else saved_states.moved(self._job, state.coordinators, state.revision)
+
     async def _listen(self) -> None:
         await self._leader_connection.listen(self._on_update)
 
@@ -261,18 +280,25 @@ class Agent:
                 self._wanted = cluster_state.wanted
                 self.in_background(scaled_workers.write, self._folder.path, self._wanted)
         if progress is not None:
+            self._warnings.hear(progress.warning)
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
             if progress.stack_requests and (line := self._leader_connection.line) is not None:
                 self._stack_sender.answer(progress.stack_requests, line.leader, self._workers.processes)
         self.changed()
 
     def _on_signal(self, number: int) -> None:
+        if number == signal.SIGTERM and self._closing.is_asked and self._repeats_sigterm():
+            return
         is_stop = number == signal.SIGINT and self._take_stop_request()
         if self._closing.interrupt(time.monotonic(), time.time(), is_stop=is_stop):
             self.announce(
                 f"{self._closing.how}: {self._begin_to_stop()}; press Ctrl-C again to kill everything at once"
             )
         self.changed()
+
+    def _repeats_sigterm(self) -> bool:
+        """Return whether a second SIGTERM is no request to hurry. Slurm sends one when its `GraceTime` has passed."""
+        return slurm_allocation.current() is not None
 
     def _take_stop_request(self) -> bool:
         """Delete the file with which `orch stop` announces its signal, and return whether there was one."""
@@ -412,7 +438,13 @@ class Agent:
     def _report(self, now: float, elsewhere: Sequence[Process] = ()) -> None:
         """Send this agent's status to the leader, with its own workers and those `elsewhere`."""
         stop = self._closing.how.value if self._closing.is_asked and not self._closing.leaves else ""
+        stop = stop or (JobStatus.INTERRUPTED.value if self._must_stop_job() else "")
+        self._reporter.warning = self._warnings.report
         self._leader_connection.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
+
+    def _must_stop_job(self) -> bool:
+        """Return whether the job must stop after its current step, although no signal limits the time for that."""
+        return self._warnings.wants_requeue
 
     def _snapshot(self) -> JobSnapshot:
         return JobSnapshot(

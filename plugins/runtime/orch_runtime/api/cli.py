@@ -17,6 +17,7 @@ from orch_runtime.frontend.options.run_checks import (
 )
 from orch_runtime.frontend.options.run_flags import declared
 from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.slurm_options import check_requeue
 from orch_runtime.frontend.options.wrapped_commands import unwrap
 from orch_runtime.frontend.output.progress_line import ProgressLine
 

@@ -1,5 +1,6 @@
 """Helpers that find a running job and send its leader a user's command, such as `orch scale 5`."""
 
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -10,7 +11,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachabl
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.launch import AgentState
-from orch_runtime.agent import folder
+from orch_runtime.agent import folder, job_host
 from orch_runtime.status_types import StatusJson
 
 Inspect = Callable[[Sequence[str], str, str], StatusJson]
@@ -24,10 +25,19 @@ class OnlyAgents(Unreachable):
         self.agents = agents
 
 
+class OnOtherHost(Unreachable):
+    """The error for a job that answers only on `host`, which shares the job's folder with this one."""
+
+    def __init__(self, path: Path, host: job_host.JobHost) -> None:
+        super().__init__(host.advice(path.name, _command_words()))
+        self.host = host
+
+
 def running(job: str | None) -> Path:
     """Return the folder of the running job named `job`, or of the only running job if `job` is None.
 
-    Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running.
+    Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running. Raises
+    OnOtherHost if the job cannot be reached from here.
     """
     if job is None and len(names := [folder.job_of(path) for path in folder.living(folder.home())]) > 1:
         raise ConfigurationError(
@@ -36,6 +46,8 @@ def running(job: str | None) -> Path:
     path = folder.find(folder.home(), job)
     if not folder.is_living(path) and not folder.is_unfinished(path):
         raise ConfigurationError(f"job {path.name} is not running")
+    if job_host.other(path) is not None:
+        inspect(path)  # a container with its own host name may still reach it
     return path
 
 
@@ -89,6 +101,8 @@ def inspect(path: Path, ask: Inspect | None = None) -> StatusJson:
     except Unreachable as error:
         if agents:
             raise OnlyAgents(str(error), agents) from error
+        if (host := job_host.other(path)) is not None:
+            raise OnOtherHost(path, host) from error
         raise
 
 
@@ -122,3 +136,12 @@ def current_incarnation(path: Path, worker: str) -> str:
 def coordinators(path: Path) -> list[str]:
     """Ask a running job for its coordinators' IDs. The folder of a remote agent records only their addresses."""
     return [row["id"] for row in inspect(path).get("coordinators", ())]
+
+
+def _command_words() -> str:
+    """Return the arguments of the present command without `--job NAME`, or "status" outside of a command."""
+    context = click.get_current_context(silent=True)
+    words = list((context and context.find_root().obj) or ["status"])
+    if "--job" in words:
+        del words[words.index("--job") : words.index("--job") + 2]
+    return shlex.join(word for word in words if not word.startswith("--job="))

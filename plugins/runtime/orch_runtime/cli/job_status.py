@@ -95,6 +95,8 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
             return job_client.inspect(path, inspect)
         except job_client.OnlyAgents as error:
             return _without_coordinators(path, described, [*error.agents.values()])
+        except job_client.OnOtherHost as error:
+            return {**_offline_status(path, described, "running"), "message": str(error), "runs_on": error.host.name}
         except Unreachable:
             time.sleep(ENDING_S)  # when a job ends, its coordinators exit before its agent
     if (own := folder.submitting_folder(path)) != path and not (folder.is_living(own) and folder.is_living(path)):

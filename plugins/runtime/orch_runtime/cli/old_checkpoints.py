@@ -6,22 +6,18 @@ A new run never deletes another one's checkpoints: they are kept until the user 
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
 from orch_core import plugins
-from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.errors import OrchError
 from orch_runtime.agent import folder
-from orch_runtime.checkpoints import doubts, manifests, runs, starts, tensor_pool
+from orch_runtime.checkpoints import doubts, manifests, runs, tensor_pool
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output.read_progress import sized
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.frontend.resume.find_checkpoints import Resumed, StoredRuns
 from orch_runtime.protocol.checkpoint.ancestry import Run
-from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.protocol.checkpoint.records import Trust
 
 
@@ -78,22 +74,6 @@ def tidy(path: Path, resumed: Resumed | None) -> None:
                 if manifests.run_of(name) in recorded:
                     manifests.delete(store, name)
             tensor_pool.Sweeper(store).sweep()
-
-
-def record_start(store: CheckpointStore, spec: JobSpec, started_at: float, resumed: Resumed) -> None:
-    """Record from which checkpoint a run starts. Raises ConfigurationError if that fails for a run that goes back.
-
-    The workers record any other run later.
-    """
-    start = starts.start_of(run_id(started_at), starts.facts_of(spec, started_at), resumed.origins)
-    try:
-        starts.write(store, replace(start, goes_back=resumed.goes_back))
-    except (OrchError, OSError) as error:
-        if resumed.is_named:
-            raise ConfigurationError(
-                f"the store cannot record that the job goes back to step {resumed.step} ({error}): make it writable, "
-                "and repeat the command"
-            ) from error
 
 
 def _size(run: Run) -> int:

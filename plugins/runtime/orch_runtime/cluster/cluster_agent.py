@@ -132,6 +132,11 @@ class ClusterAgent(Agent):
         self._reporter.dashboard = None if dashboard is None else dashboard.status
         super()._report(now, elsewhere if fleet is None else (*elsewhere, *fleet.dead))
 
+    def _must_stop_job(self) -> bool:
+        return super()._must_stop_job() or (
+            self._fleet is not None and self._fleet.manages and self._fleet.is_exhausted
+        )
+
     def _is_needed(self, now: float) -> bool:
         """Return whether this agent has a duty in a job that has a leader, so that it should not exit yet."""
         state = self._cluster_state

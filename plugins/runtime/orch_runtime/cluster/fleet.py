@@ -28,6 +28,7 @@ from orch_runtime.local.priority import carry_data
 from orch_runtime.messages.status import AgentProgress, Progress
 from orch_runtime.protocol.agent.fleet_size import (
     AgentRecord,
+    allowed_starts,
     first_to_start,
     last_holders,
     needed_agents,
@@ -98,11 +99,12 @@ class Fleet:
         self._failures = 0  # consecutive failed starts
         self._start_at = 0.0
         self._queueing = 0
-        self._stop_requested = self._stopped = self._is_crowded = False
+        self._stop_requested = self._stopped = self._is_crowded = self._is_limited = False
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
         self.dead: Sequence[Process] = ()  # workers that died with their agents, which cannot report them
         self.coming = 0  # number of agents that are starting
+        self.is_exhausted = False  # too few agents are left to train, and no more may be requested
         self.receiver: ResultReceiver | None = None  # set on the submitting host, which ends the agents
         self.undelivered = host_release.Undelivered()  # known after `close`
         self.warnings: list[str] = []  # likewise, for the job's summary
@@ -238,7 +240,7 @@ class Fleet:
         agents = [agent for agent in self._agents.values() if agent not in replaced]
         plan = reconcile(wanted, self._backend.room, agents, now, self._backend.spares)
         self._released.intersection_update(aside)
-        count, start = plan.start, self._launcher.start
+        count, start = self._within_limit(plan.start, cluster_state), self._launcher.start
         if isinstance(self._launcher, GroupLauncher):
             count, is_group = first_to_start(count, self._backend.needed, agents, now)
             start = self._launcher.start_group if is_group else start
@@ -249,6 +251,17 @@ class Fleet:
         self._dismiss(plan.hand_back)
         if count and now >= self._start_at:
             self._start(start, count, now)
+
+    def _within_limit(self, count: int, cluster_state: ClusterState | None) -> int:
+        """Return how many of `count` missing agents may be requested, and note if the job cannot train without them."""
+        requested = self.coming + self._failures
+        allowed = None if cluster_state is None else allowed_starts(cluster_state, self._backend.room, requested)
+        is_limited = allowed == 0 and count > 0 and not self.coming
+        if is_limited and not self._is_limited:
+            self._announce("no further host is requested, because of --max-resubmits")
+            self._is_limited = True
+        self.is_exhausted = is_limited and len(self._agents) < self._backend.needed
+        return count if allowed is None else min(count, allowed)
 
     def _release(self, replaced: Sequence[AgentRecord]) -> None:
         """Hand back the idle agents on machines that are set aside, once their replacements have been requested.

@@ -99,8 +99,8 @@ def may_run_unseen(path: Path) -> bool:
         return True
 
 
-def abandon(path: Path, *, answers: bool) -> None:
-    """End an unattended job that has no leader, by stopping its agents through the backend.
+def abandon(path: Path, *, answers: bool, status: JobStatus = JobStatus.STOPPED) -> None:
+    """End an unattended job that has no leader with `status`, by stopping its agents through the backend.
 
     `answers` is true if a coordinator does answer. Raises Unreachable if neither that nor the backend shows that this
     host can reach the job at all.
@@ -114,7 +114,7 @@ def abandon(path: Path, *, answers: bool) -> None:
         if not answers and not launcher_factory.reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
         progress = None if state is None else leaderless_report.completed(unheard(state), path, state)
-        summary = summarize(job.spec, state, progress, JobStatus.STOPPED, job.started_at, time.time())
+        summary = summarize(job.spec, state, progress, status, job.started_at, time.time())
         _end(path, job, launcher, summary, must_stop=True)
 
 

@@ -36,6 +36,8 @@ _MINOR = (
     "events",
     "events_total",
     "silent_hosts",
+    "nodes",
+    "replaced_hosts",
 )
 
 
@@ -151,6 +153,7 @@ def for_workers(cluster_state: ClusterState) -> ClusterState:
         deaths=(),
         setup_failures=(),
         silent_hosts=(),
+        nodes={},
         dashboard=None,
         observers="",
     )

@@ -205,7 +205,14 @@ def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Pr
 def _progress(progress: Progress, cluster_state: ClusterState) -> ProgressFields:
     addresses = cluster_state.addresses_of_hosts
     hosts: list[HostRow] = [
-        {"name": a.host, "address": addresses.get(a.host), "room": a.room, "workers": a.workers, "free": a.free}
+        {
+            "name": a.host,
+            "node": a.machine or a.host,
+            "address": addresses.get(a.host),
+            "room": a.room,
+            "workers": a.workers,
+            "free": a.free,
+        }
         for a in progress.agents
     ]
     return {

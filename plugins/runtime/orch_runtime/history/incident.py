@@ -1,10 +1,12 @@
 """An incident: one fault, with its subjects, its consequences and the events that show them."""
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.event_kinds import EventKind
+from orch_runtime.host_summary import with_node
 
 
 class Kind(StrEnum):
@@ -49,6 +51,7 @@ class Incident:
     lost_steps: int | None = None
     awaited: set[tuple[str, ...]] = field(default_factory=set)  # what has yet to be repaired, such as ("slot", "w1")
     ended_at: float | None = None
+    nodes: Mapping[str, str] = field(default_factory=dict)  # `Event.node` of the run's hosts
 
     @property
     def lost_workers(self) -> list[str]:
@@ -58,3 +61,7 @@ class Incident:
     def event(self, kind: EventKind) -> Event | None:
         """Return the incident's last event of a kind, or None."""
         return next((event for event in reversed(self.events) if event.kind == kind), None)
+
+    def named(self, hosts: Iterable[str]) -> list[str]:
+        """Return the names of hosts for a message, each with its node."""
+        return [with_node(host, self.nodes) for host in hosts]

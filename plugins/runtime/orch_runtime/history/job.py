@@ -98,6 +98,7 @@ class History:
         return {
             "run": run,
             **{name: getattr(incident, name) for name in names},
+            "nodes": [incident.nodes.get(host, host) for host in incident.hosts],
             "replacements": [*incident.replacements],
             "is_open": is_open,
             "ended_at": incident.ended_at,

@@ -10,6 +10,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.checkpoints import manifests
 from orch_runtime.history.grouping import group
 from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.ledger import LAG_S, add_names
 from orch_runtime.mode_traits import traits_of
 
 RUNNING = "running"
@@ -74,7 +75,10 @@ class Run:
             found.append(
                 Incident(Kind.JOB_FAILED, event.cause or "unknown", event.at, step, [event], hosts, ended_at=self.until)
             )
-        return found
+        nodes = {event.host: event.node for event in self.events if event.host and event.node}
+        for one in found:
+            one.nodes = nodes
+        return _merged_by_node(found) if nodes else found
 
     def _unheard_hosts(self, outage: Incident) -> list[str]:
         """Return the members' hosts that have not reported an outage, if a launcher would have passed that on."""
@@ -98,3 +102,16 @@ class Run:
         return found + [
             one for one in last if one.kind is Kind.JOB_KILLED or (one.kind is Kind.JOB_FAILED and not is_explained)
         ]
+
+
+def _merged_by_node(incidents: list[Incident]) -> list[Incident]:
+    """Make one incident of the loss of the submitting host and of the agent on it, as in a Slurm allocation."""
+    losses = [one for one in incidents if one.kind in (Kind.HOST_LOST, Kind.HOST_SILENT) and len(one.hosts) == 1]
+    submitters = {one.hosts[0]: one for one in losses if not one.workers and one.hosts[0] not in one.nodes}
+    for one in losses:
+        twin = submitters.get(one.nodes.get(one.hosts[0], ""))
+        if twin is not None and twin in incidents and abs(twin.at - one.at) < LAG_S:
+            incidents.remove(twin)
+            one.events += twin.events
+            add_names(one.coordinators, twin.coordinators)
+    return incidents

@@ -72,7 +72,7 @@ def listed(names: Iterable[str], limit: int = NAMES_SHOWN) -> str:
 
 def title(incident: Incident, *, names_hosts: bool) -> str:
     """Return what has happened. `names_hosts` is false for a job on one host."""
-    host, back = listed(incident.hosts) or "(unknown)", incident.event(EventKind.HOST_BACK)
+    host, back = listed(incident.named(incident.hosts)) or "(unknown)", incident.event(EventKind.HOST_BACK)
     match incident.kind:
         case Kind.HOST_LOST:
             how = "its processes have ended" if incident.cause == "ended" else "it is down, or cut off"
@@ -121,7 +121,7 @@ def summary(incidents: Sequence[Incident], *, names_hosts: bool) -> str:
     if len(incidents) <= NAMES_SHOWN:
         subjects = ", ".join(_subject(one, names_hosts=names_hosts) for one in incidents)
     else:
-        hosts = listed((host for one in incidents for host in one.hosts if names_hosts), 4 * NAMES_SHOWN)
+        hosts = listed((host for one in incidents for host in one.named(one.hosts) if names_hosts), 4 * NAMES_SHOWN)
         coordinators = listed(name for one in incidents for name in one.coordinators)
         steps = [one.step for one in incidents if one.step is not None]
         parts = (
@@ -147,7 +147,7 @@ def summary(incidents: Sequence[Incident], *, names_hosts: bool) -> str:
 
 def _subject(incident: Incident, *, names_hosts: bool) -> str:
     processes = " and ".join(filter(None, (worker_names(incident.workers), *incident.coordinators)))
-    hosts = " and ".join(incident.hosts) if names_hosts else ""
+    hosts = " and ".join(incident.named(incident.hosts)) if names_hosts else ""
     step = "" if incident.step is None else f" at step {incident.step}"
     return (f"{hosts} (with {processes})" if hosts and processes else hosts or processes or "one") + step
 
@@ -174,7 +174,8 @@ def _repairs(incident: Incident, *, is_open: bool) -> Iterator[str]:
     if incident.kind in (Kind.HOST_SILENT, Kind.PARTITION) and incident.workers:
         yield f"the job gave up {worker_names(incident.workers)}"
     if incident.replacements:
-        hosts = listed(host for host in incident.replacements.values() if host and host not in incident.hosts)
+        others = (host for host in incident.replacements.values() if host and host not in incident.hosts)
+        hosts = listed(incident.named(others))
         yield f"replaced by {worker_names([*incident.replacements])}" + (f" on {hosts}" if hosts else "")
     if slots := [token[1] for token in incident.awaited if token[0] == "slot"]:
         yield f"no replacement for {slot_ranges(slots)} {'has joined yet' if is_open else 'joined before the end'}"

@@ -28,7 +28,7 @@ COORDINATORS: Names = {r"coordinator-c\d+": PRIVATE}
 NOTES = _files(rf"{_PROCESS}(\.view)?")
 RUN: Names = {  # what belongs to one run, and is moved aside when the next one starts
     **_files(
-        r"(job|summary|outcome|submission|cluster-state|revived-\d+)\.json",
+        r"(job|host|summary|outcome|submission|cluster-state|revived-\d+)\.json",
         r"(remote-)?events\.jsonl",
         r"(agent|coordinator|dashboard)\.log(\.1)?|messages(\.1)?",
         r"token|stop-request|scaled-workers|collecting\.lock|\.space|\.revived\.\w{8}\.tmp",

@@ -171,6 +171,14 @@ class Offer:
         return len(self.places) or self.workers
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class WarningSignal:
+    """A SIGUSR1 or SIGUSR2 that an agent has received. `at` is Unix time on that agent's clock."""
+
+    at: float
+    number: int
+
+
 @dataclass(frozen=True, slots=True)
 class AgentStatus:
     """An agent's complete report to the leader: its worker processes, its capacity and any stop request."""
@@ -197,6 +205,7 @@ class AgentStatus:
     health: str | None = ""  # why the site's health check has failed; None until it has a result
     disk_is_full: bool = False  # the disk that holds the agent's job folder is full
     started_at: float = 0.0  # Unix time, seconds
+    warning: WarningSignal | None = None  # one that it has just received
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus
@@ -259,3 +268,4 @@ class Progress:
     usual_step_s: float | None = None
     stack_requests: tuple[str, ...] = ()  # the ids of the open requests of `orch stacks`, which each agent answers
     results: str = ""  # see `AgentStatus`
+    warning: WarningSignal | None = None  # the newest of any agent, which all agents pass on to their workers

@@ -13,6 +13,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.observer import JobEvent
+from orch_runtime.local import user_signals
 
 CLASSES = {one.__name__: one for one in get_args(JobEvent)}
 
@@ -32,6 +33,7 @@ class Delivery:
 
 def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: None)  # Slurm and systemd signal all processes, before the last event
+    user_signals.ignore()
     with open(os.dup(0), "rb") as lines, open(os.devnull, "rb") as nothing:
         os.dup2(nothing.fileno(), 0)  # a program that the observer starts must not consume events
         start = codec.decode(Start, next(lines))

@@ -5,6 +5,8 @@ loops on its behalf. This module is the only one that knows which parts of a :cl
 """
 
 import os
+import signal
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypedDict
 
@@ -13,6 +15,8 @@ from torch import Tensor
 
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_runtime.local import slurm_allocation, user_signals
+from orch_runtime.protocol.leader.decisions import REQUEUE
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
@@ -206,6 +210,20 @@ class AdapterSession:
     def seed_generators(self, seed: int) -> None:
         """Seed the global random generators and ``run.generator``."""
         seed_all(seed, self._session.generator)
+
+    def requeue_at(self, number: signal.Signals) -> None:
+        """Have the job requeue its own Slurm job at a signal, as the framework would, or say why it cannot."""
+        if slurm_allocation.of_job(self.spec) is None or self.spec.requeue or self.folder is None:
+            return
+        if number not in user_signals.NUMBERS:
+            why = "orch does that only at SIGUSR1 or SIGUSR2, so choose one of those"
+        elif not self.spec.is_repeated:
+            why = "add --auto-resume, without which the training would begin anew"
+        else:
+            self.decisions.record(REQUEUE, number.name)
+            return
+        if self.is_main:
+            print(f"orch: the Slurm job is not requeued at {number.name}: {why}", file=sys.stderr, flush=True)
 
     # ---------------------------------------------------------------- reports
 

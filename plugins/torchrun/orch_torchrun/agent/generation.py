@@ -130,6 +130,7 @@ class LocalGeneration:
                 *environment.arguments(
                     replace(spec, args=(*spec.args, *generation.restart_args)), common, rank.local_rank
                 ),
+                ending_signals=tuple(settings_of(spec).signals.split(",")),
                 generation=generation.number,
                 rank=rank.rank,
                 world_size=generation.size,

@@ -21,6 +21,7 @@ from orch_runtime.api.cli import (
     JOB_NAME,
     JobCommand,
     RunOptions,
+    check_requeue,
     execute_run,
     exported,
     is_default,
@@ -85,8 +86,9 @@ class TorchrunCommand(JobCommand):
     def _meet_hosts(self, ctx: click.Context, settings: Settings, conf: dict[str, float]) -> int:
         """Run this host's part of a job that has one command on each host."""
         given: dict[str, Any] = ctx.params
-        if given["detach"]:
-            refuse("--detach does not work with one command on each host: use --on, or leave it out")
+        for name in ("detach", "requeue"):
+            if given[name]:
+                refuse(f"--{name} does not work with one command on each host: use --on, or leave it out")
         from orch_torchrun.cli import rendezvous
 
         is_static = _is_static(given)
@@ -188,8 +190,13 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     """Describe the job in the terms of `orch run`, in which each process is a worker."""
     given, installed = ctx.params, plugins.installed()
     workers, grace_s = settings.max_hosts * settings.processes, given["grace_s"]
-    for_launcher = {**given, "workers": workers, "resume_from": None, "per_host": given["on"] and settings.processes}
+    for_launcher = {**given, "workers": workers, "per_host": given["on"] and settings.processes}
     on = read_launcher_options(for_launcher, lambda name: is_default(ctx, name))
+    check_requeue(given, on, resumes=True)  # the script or autosave resumes by itself
+    if given["requeue"] and given["max_resubmits"] is None:
+        refuse("--requeue needs --max-resubmits N here, because orch cannot know whether the script saves its progress")
+    if given["requeue"] and "SIGUSR" in settings.signals:
+        refuse("--requeue handles SIGUSR1 and SIGUSR2 itself: leave them out of --signals-to-handle")
     found = _script(given["script"], module=given["module"], no_python=settings.no_python)
     if found.wrapper is not None and found.wrapper.processes not in (0, workers):
         hosts, count = found.wrapper.hosts, found.wrapper.processes
@@ -214,6 +221,8 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         module=found.module,
         args=found.args,
         wrapper=found.wrapper,
+        requeue=given["requeue"],
+        max_resubmits=given["max_resubmits"],
         mode=MODE,
         mode_settings=settings.encode(),
     )

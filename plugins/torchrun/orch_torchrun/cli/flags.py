@@ -12,7 +12,7 @@ OF_RUN = (
     *("dashboard", "dashboard_plugin", "dashboard_port", "dashboard_host", "dashboard_url"),
     *("notify", "stall_after", "observer", "observer_opt"),
     *("on", "on_options", "spare_hosts", "send_folder", "detach", "host", "dry_run"),
-    *("env", "secret", "agent_prefix", "agent_python"),
+    *("env", "secret", "agent_prefix", "agent_python", "requeue", "max_resubmits"),
 )
 GROUPS = {
     "Processes": "--module --no-python --run-path --role --virtual-local-rank --signals-to-handle --shutdown-timeout",

@@ -44,6 +44,9 @@ def enter() -> None:
 def _run_rank(order: RankOrder) -> None:
     inherited_mark.put_on(order.mark)
     _redirect(order)
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # the agent's children begin by ignoring these
+        if number.name in order.ending_signals and signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, signal.SIG_DFL)
     if order.executes:
         _execute(list(order.arguments))
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]

@@ -33,6 +33,7 @@ class RankOrder:
     error_copy: str = ""  # a second error file, which a full disk does not affect
     save_reports: str = ""  # a pipe for `SaveReport`s, one on each line
     inherited: Inheritance = field(default_factory=Inheritance)
+    ending_signals: tuple[str, ...] = ()  # `--signals-to-handle`, which a rank must not ignore
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,15 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.summary import Summary
 from orch_core.filesystem import is_full, write_atomically
-from orch_runtime.messages.status import AgentStatus, CrashNote, Offer, ProcessReport, ProcessState, Stacks
+from orch_runtime.messages.status import (
+    AgentStatus,
+    CrashNote,
+    Offer,
+    ProcessReport,
+    ProcessState,
+    Stacks,
+    WarningSignal,
+)
 from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
 from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
 from orch_runtime.protocol.job_summary import summary_json
@@ -65,6 +73,7 @@ class Reporter:
         self.results = ""
         self.mode_report = ""
         self.disk_is_full = False
+        self.warning: WarningSignal | None = None
         self.read_steps: Callable[[], Mapping[str, int]] = dict  # returns the live workers' step counts; may block
         self.started_at = time.time()
         self.agent = agent or AgentId(f"agent-{self._host}")
@@ -118,6 +127,7 @@ class Reporter:
             health=self.health,
             disk_is_full=self.disk_is_full,
             started_at=self.started_at,
+            warning=self.warning,
         )
 
     def report_on(self, process: Process) -> ProcessReport:

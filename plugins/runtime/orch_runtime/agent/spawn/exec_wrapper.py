@@ -4,7 +4,8 @@ Usage: ``python -I -S exec_wrapper.py PARENT POLICY NICE PROGRAM [ARGS...]``. It
 library. It is a separate program, not a function that runs between fork and exec, because the agent has threads, and
 only system calls are safe after such a process forks. ``PR_SET_PDEATHSIG`` survives the exec; a parent that died before
 it was set is detected by its PID. The wrapper also drops the agent's real-time priority: the program gets the
-scheduling policy (sched(7)) and nice value with which the agent was started.
+scheduling policy (sched(7)) and nice value with which the agent was started. It ignores SIGUSR1 and SIGUSR2
+unless it installs a handler, because a scheduler may send them to every process.
 """
 
 import ctypes
@@ -23,6 +24,8 @@ def main() -> None:
         os._exit(1)
     os.sched_setscheduler(0, policy, os.sched_param(0))
     os.setpriority(os.PRIO_PROCESS, 0, nice)
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
     os.execv(program[0], program)
 
 

@@ -6,6 +6,9 @@ registered on the pipe (with ``+PGID`` and ``-PGID`` lines), and every process t
 environment, which also catches helpers that started their own session. Workers and coordinators die with the agent
 anyway (see :mod:`orch_runtime.agent.spawn.exec_wrapper`); the guardian is for the processes that they have
 started.
+
+The guardian also writes the number of each SIGUSR1 and SIGUSR2 that it receives to its stdout, as one byte. That tells
+the agent that a scheduler has signalled its children too.
 """
 
 import os
@@ -13,10 +16,11 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 
 if __name__ == "__main__":
     sys.path.append(__file__.rsplit("/", 4)[0])  # the directory that contains orch_runtime
-from orch_runtime.local import syscalls
+from orch_runtime.local import syscalls, user_signals
 from orch_runtime.local.priority import ordinary_policy
 
 MARKER = "ORCH_JOB_FOLDER"
@@ -28,6 +32,8 @@ PAUSE_S = 0.05
 def main() -> None:
     for name in ("SIGINT", "SIGTERM", "SIGHUP"):
         signal.signal(getattr(signal, name), signal.SIG_IGN)
+    for number in user_signals.NUMBERS:
+        signal.signal(number, _report_signal)
     os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
     groups = _listen()
     until = time.monotonic() + PATIENCE_S
@@ -49,6 +55,11 @@ def members(folder: str, worker: str = "") -> Iterator[int]:
     for name in os.listdir("/proc"):
         if name.isdigit() and int(name) != os.getpid() and _belongs(int(name), folder, worker):
             yield int(name)
+
+
+def _report_signal(number: int, _: object) -> None:
+    with suppress(OSError):  # the agent has exited
+        os.write(sys.stdout.fileno(), bytes([number]))
 
 
 def _listen() -> set[int]:

@@ -22,6 +22,7 @@ from orch_runtime.agent.spawn import exec_wrapper, orphan_guardian
 from orch_runtime.local import proc, syscalls
 from orch_runtime.local.priority import ordinary_policy
 
+PIPE_BYTES = 65536
 GUARDIAN_S = 5.0  # how long to wait for the guardian to exit
 
 logger = logging.getLogger(__name__)
@@ -129,7 +130,7 @@ class Spawner:
         self._guardian = subprocess.Popen(
             [sys.executable, "-I", "-S", orphan_guardian.__file__, str(self._folder)],
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             cwd="/",
             env=environment,
@@ -181,6 +182,17 @@ class Spawner:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         return self._keep(Child(name, pid, lambda: os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
 
+    def signals_to_children(self) -> bytes:
+        """Return the numbers of the SIGUSR1 and SIGUSR2 that the guardian has received since the last call."""
+        output = None if self._guardian is None else self._guardian.stdout
+        if output is None:
+            return b""
+        os.set_blocking(output.fileno(), False)
+        try:
+            return os.read(output.fileno(), PIPE_BYTES)
+        except BlockingIOError:
+            return b""
+
     def forget(self, child: Child) -> None:
         """Unregister an exited child from the guardian, because its process group ID may be reused."""
         self._groups.discard(child.pid)
@@ -194,8 +206,9 @@ class Spawner:
     def close(self) -> None:
         """Make the guardian kill the job's remaining processes, and wait for it to exit. Idempotent."""
         process, self._guardian = self._guardian, None
-        if process is None or process.stdin is None:
+        if process is None or process.stdin is None or process.stdout is None:
             return
+        process.stdout.close()
         try:
             process.stdin.close()
         except OSError:

@@ -25,6 +25,7 @@ from orch_core.network.hosts import own_address, read_addresses
 from orch_runtime.cluster import prefix_relay
 from orch_runtime.frontend.options.network_options import option, token, token_options
 from orch_runtime.frontend.options.run_checks import at_least, default_workers, seconds
+from orch_runtime.local import user_signals
 from orch_runtime.messages.status import Offer
 
 LOOPBACK = "127.0.0.1"
@@ -46,6 +47,7 @@ def _run_worker(place: str | None, **given: Any) -> int:
 def _join(name: str, offer: Offer, given: dict[str, Any], *, fills_host: bool = False) -> int:
     """Validate the `given` values of `_shared_options`, join the job, and return the exit code."""
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    user_signals.ignore()  # until the agent handles them
     from orch_runtime.cluster.join.join_job import Joining, run
 
     whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""

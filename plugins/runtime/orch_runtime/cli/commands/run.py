@@ -12,13 +12,17 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+import click
+
 from orch_core import failpoints, plugins
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
+from orch_runtime.frontend.options import slurm_options
 from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
 from orch_runtime.frontend.options.run_command import RunCommand
 from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.local import user_signals
 from orch_runtime.mode_traits import traits_of
 
 if TYPE_CHECKING:
@@ -31,27 +35,33 @@ TRIAL = "written-to-see-whether-it-works"
 def execute(options: RunOptions) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
+    user_signals.ignore()  # until an agent handles them
     if not traits_of(options.asked.mode).script_saves:
         from orch_runtime.frontend.options.recorded_options import for_checkpoints
 
         start_options = for_checkpoints(options.merged)
         options = replace(options, asked=replace(options.asked, start_options=start_options))
     if options.on is not None:
+        from orch_runtime.cli import old_checkpoints
         from orch_runtime.cluster.submit import launch
 
-        return launch.execute(_with_warnings(options), options.on)
+        _warn_about_allocation(options)
+        resumed = [] if options.resumed is None else old_checkpoints.startup_messages(options)
+        return launch.execute(_with_warnings(replace(options, messages=(*resumed, *options.messages))), options.on)
     if options.detach:
         from orch_runtime.cluster.submit import local_daemon
 
         if local_daemon.PIPE not in os.environ:
             return local_daemon.start()
     os.environ.update(options.asked.variables)
+    _warn_about_allocation(options)
+    from orch_runtime.agent import job_host
     from orch_runtime.agent.folder import home
     from orch_runtime.cli import old_checkpoints
     from orch_runtime.frontend import code_pinning
     from orch_runtime.frontend.options import flags_after_script
     from orch_runtime.frontend.output import resume_command
-    from orch_runtime.frontend.resume import copied_project
+    from orch_runtime.frontend.resume import copied_project, start_record
     from orch_runtime.frontend.resume.find_checkpoints import store_of
     from orch_runtime.local import resource_limits
     from orch_runtime.local.malloc_arenas import use_one_arena
@@ -78,10 +88,11 @@ def execute(options: RunOptions) -> int:
         spec, pinned = code_pinning.pin(spec, folder.path) if options.pins_code else (spec, [])
         started_at = time.time()
         if options.resumed is not None:  # first, so that the folder never has options for a start that the store lacks
-            old_checkpoints.record_start(store_of(folder.path, spec), spec, started_at, options.resumed)
+            start_record.write(store_of(folder.path, spec), spec, started_at, options.resumed)
         job = folder.describe(
             spec, options.coordinators, continued, os.getcwd(), started_at=started_at, observers=options.observers
         )
+        job_host.record(folder.path)
         if options.detach:
             local_daemon.leave_terminal(folder)
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
@@ -90,6 +101,12 @@ def execute(options: RunOptions) -> int:
             return run(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)
     finally:
         folder.close()
+
+
+def _warn_about_allocation(options: RunOptions) -> None:
+    """Print warnings at once, because the tasks of an `srun` may fail to claim the same folder."""
+    for warning in slurm_options.warnings(options, click.get_current_context().command.name or "run"):
+        click.echo(f"orch: {warning}", err=True)
 
 
 def _with_warnings(options: RunOptions) -> RunOptions:

@@ -6,7 +6,6 @@ A signal makes its workers leave, and the job continues. It creates a launcher o
 import asyncio
 import contextlib
 import logging
-import signal
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -113,11 +112,10 @@ class JoinedAgent(ClusterAgent):
     def _print(self, value: Event | LeaderlessReport) -> None:
         self.announce(report_lines.message(value, self._job.started_at))
 
-    def _on_signal(self, number: int) -> None:
-        """Ignore a second SIGTERM under a prefix: a scheduler may signal both this process and `prefix_relay`."""
+    def _repeats_sigterm(self) -> bool:
+        """Also return True under a prefix, where a scheduler may signal both this process and `prefix_relay`."""
         cluster = self._job.spec.cluster
-        if not (number == signal.SIGTERM and self._closing.is_asked and cluster is not None and cluster.agent_prefix):
-            super()._on_signal(number)
+        return super()._repeats_sigterm() or (cluster is not None and bool(cluster.agent_prefix))
 
     def _begin_to_stop(self) -> str:
         self._reporter.withdraw()

@@ -28,6 +28,7 @@ from orch_runtime.frontend.agent_runner import closing_text
 from orch_runtime.frontend.output import dashboard_command, job_outcome
 from orch_runtime.frontend.output.display import Display
 from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
+from orch_runtime.local import user_signals
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.job_summary import exit_code
 
@@ -67,6 +68,8 @@ class _Client:
         numbers += [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
         for number in numbers:
             signal.signal(number, self._on_signal)
+        for number in user_signals.NUMBERS:
+            signal.signal(number, self._pass_on)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, (*numbers, signal.SIGHUP))
         display.start()
         text = ""
@@ -108,6 +111,11 @@ class _Client:
             self._is_stopping, self._is_moving = not is_moving, is_moving
             with contextlib.suppress(ProcessLookupError):  # on SIGTERM the agent hands its duties over, and exits
                 os.kill(self._job.agent_pid, signal.SIGTERM if is_moving else signal.SIGINT)
+
+    def _pass_on(self, number: int, _: FrameType | None) -> None:
+        if self._owns and folder.is_held_here(self._path):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._job.agent_pid, number)
 
     def _is_replaced(self) -> bool:
         """Ask the backend whether it is moving this command to another host. Without an answer, it is not."""

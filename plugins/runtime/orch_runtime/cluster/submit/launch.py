@@ -6,6 +6,7 @@ If the job is unfinished, the same command attaches again, and restarts that age
 import os
 import socket
 import sys
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,13 +18,13 @@ from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, JobName
-from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec, JobStatus
 from orch_core.contracts.launch import GroupLauncher, Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.checkpoints import local_copies
-from orch_runtime.cluster import launcher_factory, sent_folder
+from orch_runtime.cluster import launcher_factory, sent_folder, submit_host_state
 from orch_runtime.cluster.results.intake import directory_for_files
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.frontend import code_pinning
@@ -33,7 +34,9 @@ from orch_runtime.frontend.options.resumed_job import earlier_submission
 from orch_runtime.frontend.options.run_checks import visible_processes
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
-from orch_runtime.frontend.resume import copied_project
+from orch_runtime.frontend.resume import copied_project, start_record
+from orch_runtime.frontend.resume.find_checkpoints import store_of
+from orch_runtime.local import slurm_allocation
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.fleet_size import needed_agents
@@ -47,6 +50,7 @@ def execute(options: RunOptions, on: On) -> int:
     if on.dry_run:
         _preview(options, on, root / name)
         return 0
+    _end_earlier_run(options, root / name)
     continues = f"job {name} continues, with the options that it was started with"
     if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
         click.echo(f"orch: {continues}", err=True)
@@ -83,7 +87,26 @@ def execute(options: RunOptions, on: On) -> int:
     return attached_terminal.attach(claimed.path, owns=True, detaches=on.detach, is_new=not claimed.is_reattached)
 
 
+def _end_earlier_run(options: RunOptions, path: Path) -> None:
+    """Complete the folder of a run that has ended unseen, unless the command is going to continue that run.
+
+    A run in a Slurm allocation has ended if none of its steps is left, as after a requeue. Raises ConfigurationError if
+    the command goes back to a checkpoint while the run may be training.
+    """
+    if not folder.is_unfinished(path):
+        return
+    cluster, goes_back = folder.read_description(path).spec.cluster, options.resumed and options.resumed.is_named
+    is_bound = cluster is not None and slurm_allocation.is_named(cluster.backend, cluster.target)
+    agents = submit_host_state.collect(path) if is_bound or goes_back else {}  # this may find the run's summary
+    if is_bound and not agents:
+        submit_host_state.abandon(path, answers=True, status=JobStatus.INTERRUPTED)
+    if goes_back and folder.is_unfinished(path):
+        raise ConfigurationError(f"job {path.name} has not ended: run orch stop --job {path.name} before --resume-from")
+
+
 def _name(options: RunOptions) -> JobName:
+    if options.resumed is not None:
+        return JobName(options.resumed.job)
     if options.job is not None:
         return JobName(options.job)
     asked = options.asked
@@ -113,6 +136,8 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequen
         agent_prefix=on.agent_prefix,
         agent_python=on.agent_python,
     )
+    if slurm_allocation.is_named(on.backend, on.target) and (allocation := slurm_allocation.current()) is not None:
+        cluster = replace(cluster, scheduler_job=str(allocation.job))
     launcher = _launcher(replace(spec, cluster=cluster), on, path, "HOST")
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
@@ -159,6 +184,8 @@ def _survival(spec: JobSpec) -> str:
     here = "if it is lost, training continues, but no worker is replaced until `orch attach` runs here"
     if not spec.cluster.coordinators:
         return f"the coordinators stay on this host: {here}"
+    if slurm_allocation.of_job(spec) is not None and _agents(spec) < 3:
+        return "with fewer than three nodes, the job does not survive the loss of this one"
     if _agents(spec) == 1:
         here += " or that host can log in here" if spec.cluster.keeps_hosts else ""
         return f"with one other host, the only coordinator runs on this one: {here}; --spare-hosts 1 avoids that"
@@ -188,8 +215,16 @@ def _describe_new_job(claimed: JobFolder, options: RunOptions, on: On, spec: Job
         warn()
     typed = resume_command.resumed("run", options, spec.name)
     here = options.coordinators if on.counts_coordinators and not spec.coordinators_move else 1
+    started_at = time.time()
+    if options.resumed is not None and options.resumed.is_named:  # the workers record any other start
+        start_record.write(store_of(claimed.path, spec), spec, started_at, options.resumed)
     return claimed.describe(
-        spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on), observers=options.observers
+        *(spec, here, typed, os.getcwd()),
+        host=host,
+        insecure=on.insecure,
+        on=str(on),
+        started_at=started_at,
+        observers=options.observers,
     )
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from orch_core import plugins
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.job import NEWEST, JobSpec
-from orch_runtime.frontend.options import required_plugins, wrapped_commands
+from orch_runtime.frontend.options import required_plugins, slurm_options, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.flag_declaration import DEFAULTS
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunOptions:
     """Build `RunOptions` from the merged values, checking the options against each other and the plugins."""
-    given = wrapped_commands.with_processes(values.by_key, split.wrapper)
+    given = slurm_options.with_workers(wrapped_commands.with_processes(values.by_key, split.wrapper))
     required_plugins.require(given)
     script = split.script or ""
     installed = plugins.installed()
@@ -33,7 +33,9 @@ def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunO
     on = read_on(given, values.is_default)
     is_auto = given.get("auto_resume", False)
     resumes_there = is_on_other_hosts(values)
-    earlier = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else resumed
+    slurm_options.check_requeue(given, on, resumes=is_auto or given.get("resume", False))
+    submitted = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else None
+    earlier = resumed or submitted
     if earlier is not None and values.is_default("procs_per_worker"):
         given = {**given, "procs_per_worker": earlier.procs_per_worker}
     if earlier is not None:
@@ -43,9 +45,10 @@ def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunO
     asked = replace(DEFAULTS, **fields, script=script, module=split.module, args=split.args, is_repeated=is_auto)
     if split.wrapper is not None:
         asked = replace(asked, wrapper=split.wrapper, threads=split.wrapper.threads)
+    if earlier is not None and values.is_default("seed"):
+        asked = replace(asked, seed=earlier.seed)
     if resumed is not None:
-        seed = resumed.seed if values.is_default("seed") else asked.seed
-        asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
+        asked = replace(asked, checkpoint=resumed.checkpoint, resume=resumed.names)
         if asked.recut_after_s is not None and not asked.fixed_shards and resumed.shards:
             shards = asked.shards if asked.shards > resumed.too_few_shards else resumed.shards
             asked = replace(asked, shards=shards, too_few_shards=resumed.too_few_shards)

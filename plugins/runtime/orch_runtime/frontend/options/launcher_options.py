@@ -45,8 +45,6 @@ def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | No
     plugins.installed().find("launch", backend)
     if given["workers"] is None:
         checks.refuse("--on needs --workers N: this host cannot know what the others have room for")
-    if given["resume_from"]:
-        checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
     return On(
         backend,
         target,

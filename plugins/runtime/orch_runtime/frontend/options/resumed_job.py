@@ -3,8 +3,10 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import click
+
 from orch_core import plugins
-from orch_core.contracts.errors import PluginError
+from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.extras import install_command
@@ -19,6 +21,10 @@ from orch_runtime.local.temporary_places import is_package_cache
 if TYPE_CHECKING:
     from orch_runtime.frontend.resume.find_checkpoints import Resumed
 
+LEFT_TO_HOSTS = "the job's hosts search the store instead, without the options that its checkpoints record"
+BEGINS_UNNAMED = "a new job begins: with --job NAME, the hosts would search the store for that job"
+VISIBLE_HERE = "With --on, --resume-from needs a checkpoint that this host can read, in a shared folder or a bucket"
+
 
 def requests(given: OptionValues) -> list[str]:
     """Return the names of the given options that ask for a resume."""
@@ -31,26 +37,44 @@ def is_on_other_hosts(given: OptionValues) -> bool:
 
 
 def find(given: OptionValues, script: str, args: tuple[str, ...]) -> "Resumed | None":
-    """Find the job and checkpoints that a resume option selects. Return None for a new job, and with `--on`.
+    """Find the job and checkpoints that a resume option selects, or return None for a new job.
 
-    The location for new checkpoints is also searched if it was given with `--checkpoint`.
+    The location for new checkpoints is also searched if it was given with `--checkpoint`. With `--on`, None is also
+    returned if the job's hosts can find the checkpoint, and its folder has the options or nothing here does.
     """
-    location, job, ways = checkpoint_location(given["checkpoint"]), given["job"], requests(given)
-    if given["on"] or not ways:
-        return None
-    if len(ways) > 1:
+    if len(ways := requests(given)) > 1:
         checks.refuse(f"{' and '.join(ways)} exclude each other: give one of them")
+    if not ways:
+        return None
+    if not given["on"]:
+        return _search(given, ways[0], script, args)
+    if given["resume_from"]:
+        try:
+            return _search(given, ways[0], script, args)
+        except ConfigurationError as error:
+            raise ConfigurationError(f"{error}. {VISIBLE_HERE}") from error
+    if not given["checkpoint"] or earlier_submission(given["job"], script, args, is_auto=given["auto_resume"]):
+        return None
+    try:
+        return _search(given, ways[0], script, args)
+    except OrchError as error:  # only the hosts may be able to read the store; if they cannot, the job fails
+        if not given["job"] and given["resume"]:
+            raise
+        click.echo(f"orch: WARNING: {error}; {LEFT_TO_HOSTS if given['job'] else BEGINS_UNNAMED}", err=True)
+        return None
+
+
+def _search(given: OptionValues, way: str, script: str, args: tuple[str, ...]) -> "Resumed | None":
+    location, job = checkpoint_location(given["checkpoint"]), given["job"]
     if given["checkpoint"] == "off":
-        checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
+        checks.refuse(f"--checkpoint off with {way}: leave one out, because a resumed job needs a checkpoint")
     if not location:
-        raise PluginError(
-            f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}"
-        )
+        raise PluginError(f"{way} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
     from orch_runtime.frontend.resume import auto_resume, find_checkpoints, missing_marks
 
     where = location if given["checkpoint"] else None
     if given["auto_resume"]:
-        return auto_resume.find(home(), where, job, script, args)
+        return auto_resume.find(home(), where, job, script, args, waits=not given["on"])
     missing_marks.write(home(), where, job, script)
     if where is None:
         return find_checkpoints.find(home(), job, script, given["resume_from"])

@@ -149,6 +149,18 @@ _DECLARATIONS = (
         field="max_restarts", check=checks.from_0,
     ),
     Flag(
+        "--requeue", SWITCH, Group.FAILURES, Secrecy.PUBLIC, Resume.NOT_KEPT,
+        "In your own Slurm job: at SIGUSR1 or SIGUSR2, stop with a checkpoint and requeue that job. By default these "
+        "signals only cause a checkpoint.",
+        field="requeue",
+    ),
+    Flag(
+        "--max-resubmits", "N", Group.FAILURES, Secrecy.PUBLIC, Resume.ADDABLE,
+        "Requeue your own Slurm job at most N times. With --on, request at most N replacements for each host, and "
+        "stop when too few hosts are left. Default: no limit.",
+        field="max_resubmits", type=int, check=checks.from_0,
+    ),
+    Flag(
         "--check-every", "N", Group.FAILURES, Secrecy.PUBLIC, Resume.KEPT,
         "Check every N steps that all workers have the same state.",
         field="check_every", check=checks.from_1, listed_after="--main-timeout",
@@ -342,8 +354,9 @@ _DECLARATIONS = (
     ),
     Flag(
         "--on", "ENGINE", Group.COMMON, Secrecy.PRIVATE, Resume.KEPT,
-        "Use other hosts: ssh:HOST,HOST, ssh:@HOSTFILE, slurm, kubernetes or ray. This command starts the workers "
-        "there, and replaces lost ones. Needs --workers.",
+        "Use other hosts: ssh:HOST,HOST, ssh:@HOSTFILE, slurm, slurm:allocation, kubernetes or ray. This command "
+        "starts the workers there, and replaces lost ones. Needs --workers, except for slurm:allocation, which uses "
+        "the nodes of your own Slurm job.",
         enables_dependents=True, selects_job=True,
     ),
     Flag(

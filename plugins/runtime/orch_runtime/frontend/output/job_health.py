@@ -104,7 +104,7 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
     """Yield what is wrong with a running job, the most urgent first. `status` must have the verdict of `progress`."""
     assert status["progress"] is not None
     state, job, names_hosts = status["progress"]["state"], history.job_option, history.names_hosts
-    if state in ("ended", "ending"):
+    if state in ("ended", "ending") or status.get("runs_on"):
         return
     found = [*_coordinators(status, history)]
     for one in history.open_incidents:
@@ -127,9 +127,9 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
         found += _overdue_checkpoint(status, history)
     for row in status.get("out_of_service", ()):
         found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, row).text, wording.REMEDIES[Kind.DEVICE, ""]))
-    if state == "stalled" and not any(
-        one.kind in (Kind.NO_LEADER, Kind.SLOW, Kind.HANG, Kind.HOST_SILENT) for one in found
-    ):
+    explanations = (Kind.NO_LEADER, Kind.SLOW, Kind.HANG, Kind.HOST_SILENT)
+    is_waiting = bool(found) and (status["status"] == "waiting" or status.get("unhosted") == status.get("wanted"))
+    if state == "stalled" and not is_waiting and not any(one.kind in explanations for one in found):
         text = "the workers make no step: the script may be evaluating, saving, restarting or hung"
         found.append(Problem("stalled", text, f"see where they are: orch stacks {job}"))
     yield from found

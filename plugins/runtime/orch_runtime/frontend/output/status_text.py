@@ -4,7 +4,7 @@ import io
 import shlex
 import shutil
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 
 from rich import box
@@ -23,7 +23,7 @@ from orch_runtime.frontend.output.display import means_text
 from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
-from orch_runtime.host_summary import HostSummary, summarize_hosts
+from orch_runtime.host_summary import HostSummary, summarize_hosts, with_node
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.status_types import Advance, StatusJson
 
@@ -42,6 +42,9 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     A large job is summarized, unless `everything` or one `host` is wanted. Raises ConfigurationError for a host that
     the job does not have.
     """
+    if status.get("runs_on"):  # only the folder's history is known
+        lines = [_cell(status["message"]), *_history(status, HISTORY_SHOWN)]
+        return "".join(f"{line}\n" for line in lines)
     members = (view.get("members") or []) if (view := status.get("view")) else []
     is_large = max(len(status.get("workers", ())), len(members)) > LARGE_JOB and not everything
     placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
@@ -88,8 +91,9 @@ def _problems(status: StatusJson, *, everything: bool) -> list[str]:
 
 def _of_host(status: StatusJson, host: str) -> StatusJson:
     """Return the status with the rows of only one host. Raises ConfigurationError if only other hosts have rows."""
-    workers = [row for row in status.get("workers", ()) if row.get("host") == host]
-    hosts = [row for row in status.get("hosts", ()) if row["name"] == host]
+    hosts = [row for row in status.get("hosts", ()) if host in (row["name"], row.get("node"))]
+    names = {host, *(row["name"] for row in hosts)}
+    workers = [row for row in status.get("workers", ()) if row.get("host") in names]
     if status.get("workers") and not (workers or hosts):
         raise ConfigurationError(f"job {status['job']} has no host {host!r}: orch status --all lists its hosts")
     return {**status, "workers": workers, "hosts": hosts}
@@ -100,7 +104,7 @@ def _summary_tables(status: StatusJson) -> list[RenderableType]:
     summary = summarize_hosts(status)
     outliers, hosts = _table(OUTLIER_COLUMNS), _table(HOST_COLUMNS)
     for table, rows in ((outliers, _outlier_rows), (hosts, _host_rows)):
-        for row in rows(summary):
+        for row in rows(summary, _nodes(status)):
             _add(table, *row)
     free = sum(row["free"] for row in status.get("hosts", ()))
     parts: list[RenderableType] = [Text(""), *map(Text, _totals(summary, free))]
@@ -120,23 +124,23 @@ def _totals(summary: HostSummary, free: int) -> list[str]:
     return lines
 
 
-def _outlier_rows(summary: HostSummary) -> list[tuple[str, ...]]:
+def _outlier_rows(summary: HostSummary, nodes: Mapping[str, str]) -> list[tuple[str, ...]]:
     """Return rows for the worst hosts of each problem, and one that counts the others, so that no problem is hidden."""
     rows: list[tuple[str, ...]] = []
     for problem, group in groupby(summary.outliers, key=lambda outliers: outliers.problem):
         found = [*group]
         shown = len(found) if len(found) <= ROWS_PER_PROBLEM + 1 else ROWS_PER_PROBLEM
-        rows += [(problem, one.host, one.slots, one.detail) for one in found[:shown]]
+        rows += [(problem, with_node(one.host, nodes), one.slots, one.detail) for one in found[:shown]]
         if rest := found[shown:]:
             rows.append((problem, f"{len(rest)} more hosts", f"{sum(len(one.workers) for one in rest)} workers", ""))
     return rows
 
 
-def _host_rows(summary: HostSummary) -> list[tuple[object, ...]]:
+def _host_rows(summary: HostSummary, nodes: Mapping[str, str]) -> list[tuple[object, ...]]:
     """Return rows for the first hosts, which are those with the most urgent problems."""
     return [
         (
-            *(host.name, host.slots, f"{host.members} of {host.workers}", host.step),
+            *(with_node(host.name, nodes), host.slots, f"{host.members} of {host.workers}", host.step),
             f"{host.pass_ms:,.1f} ms" if host.pass_ms else "",
             ", ".join(f"{count} {problem}" for problem, count in host.problems.items()),
         )
@@ -170,11 +174,18 @@ def _worker_tables(status: StatusJson) -> list[RenderableType]:
         known = (row.get("id"), state, row.get("step"), shards, cost, *owns)
         pids = " ".join(map(_cell, (row.get("pid"), *row.get("other_pids", ()))))
         _add(workers, *known, *(row.get("host") for _ in where), pids, row.get("doing"))
-    hosts = _table(("host", "workers", "free places", "address"))
+    hosts, nodes = _table(("host", "workers", "free places", "address")), _nodes(status)
     for host in status.get("hosts", ()):
-        _add(hosts, host["name"], host["workers"], host["free"], host.get("address"))
+        _add(hosts, with_node(host["name"], nodes), host["workers"], host["free"], host.get("address"))
     parts: list[RenderableType] = [Text(""), workers] if rows else []
     return parts + ([Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else [])
+
+
+def _nodes(status: StatusJson) -> dict[str, str]:
+    """Return the node of each host whose name is not that of its node."""
+    return {
+        row["name"]: node for row in status.get("hosts", ()) if (node := row.get("node", "")) not in ("", row["name"])
+    }
 
 
 def _set_aside(status: StatusJson, *, everything: bool) -> list[str]:

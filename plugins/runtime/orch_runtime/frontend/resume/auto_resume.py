@@ -21,16 +21,19 @@ BACK_S = 300.0  # how long to wait for a store; after a power cut the network ma
 AGAIN_S = 5.0  # between two attempts
 
 
-def find(root: Path, location: str | None, job: str | None, script: str, args: Sequence[str]) -> Resumed | None:
+def find(
+    root: Path, location: str | None, job: str | None, script: str, args: Sequence[str], *, waits: bool = True
+) -> Resumed | None:
     """Return the job and checkpoints to resume, or None if a new job should start.
 
     `location` is the value of ``--checkpoint``, if given. If `job` is None, the newest jobs with the same script and
-    arguments are considered. Raises ConfigurationError, or Unreachable if the store does not respond within `BACK_S`.
+    arguments are considered. Raises ConfigurationError, or Unreachable if the store does not respond: within `BACK_S`
+    with `waits`, and otherwise at the first attempt.
     """
     patiently = Retrying(
         retry=retry_if_exception_type(Unreachable),
         wait=wait_fixed(AGAIN_S),
-        stop=stop_after_delay(BACK_S),
+        stop=stop_after_delay(BACK_S if waits else 0),
         before_sleep=_report_retry,
         reraise=True,
     )

@@ -117,6 +117,20 @@ def first_to_start(count: int, needed: int, agents: Sequence[AgentRecord], now: 
     return count, count > 1
 
 
+def allowed_starts(cluster_state: ClusterState, room: int, requested: int) -> int | None:
+    """Return how many more agents `--max-resubmits` lets the job request, or None for any number.
+
+    The option allows so many replacements for each of the job's hosts. The first spares, and agents for slots that have
+    had none, are no replacements. `requested` counts the agents that are coming, or have just failed to start.
+    """
+    if (limit := cluster_state.job.max_resubmits) is None:
+        return None
+    slots, cluster, replaced = cluster_state.wanted_slots, cluster_state.job.cluster, cluster_state.replaced_hosts
+    first = needed_agents(sum(slot not in cluster_state.assignment_of for slot in slots), room)
+    first += 0 if replaced or cluster is None else cluster.spares
+    return max(0, first + max(0, limit * needed_agents(len(slots), room) - replaced) - requested)
+
+
 def needed_agents(min_workers: int, room: int) -> int:
     """Return the number of agents without which a job cannot train, with `room` workers per agent."""
     return -(-min_workers // room)

@@ -2,7 +2,7 @@
 
 A rule adds the event for its own decision. The recorder gives each of those its step and host, and adds what no rule
 decides: the first step, members that were removed, recoveries, pauses and silent hosts. Otherwise it changes only the
-time of the last step, so it cannot affect training.
+time of the last step and the record of hosts, so it cannot affect a step.
 """
 
 from collections import deque
@@ -14,10 +14,11 @@ from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.messages.status import ProcessReport, ProcessState, Progress
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.leader import host_record
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
 from orch_runtime.protocol.leader.hang_detector import slow_for_s
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
-from orch_runtime.protocol.leader.worker_lifecycle import exit_event
+from orch_runtime.protocol.leader.worker_lifecycle import ASKED_TO_LEAVE, exit_event
 from orch_runtime.protocol.step_clock import StepClock
 
 UNEXPLAINED_KEPT = 32
@@ -39,11 +40,12 @@ DISTURBANCES = frozenset(
         EventKind.WAITING,
     }
 )
+REPORTED_EXITS = (EventKind.DIED, EventKind.EXCUSED, EventKind.REMOVED)  # a removal with a `worker` is an exit
 REMOVALS = {
     "frozen": "frozen by a signal, a debugger or a cgroup",
     "silence": "silent",
     "unreachable": "out of reach of other workers",
-    "SIGTERM": "asked to leave by SIGTERM, as on preemption",
+    "SIGTERM": ASKED_TO_LEAVE,
     "unknown": "declared dead",
 }
 
@@ -119,13 +121,15 @@ class EventRecorder:
             if may_wait and (slow_s := slow_for_s(after, observed, now)):
                 self._slow_since = wall - slow_s
         after = self._hosts.review(after.with_events(events), observed, now, wall, self._clock.step_at)
+        after = host_record.count_replacements(before, after)
         if (new := after.events_total - before.events_total) <= 0:
             return after
         is_fresh = self._clock.step is None or after.reached != before.reached
         step = after.reached_step if is_fresh else GlobalStep(max(after.reached_step, self._clock.step or 0))
         step = step if after.finished is None else after.finished.steps
-        located = (_located(event, step, before, after) for event in after.events[-new:])
-        return replace(after, events=(*after.events[:-new], *located), revision=before.revision + 1)
+        nodes = host_record.nodes_of(before, observed)
+        located = (host_record.with_nodes(_located(event, step, before, after), nodes) for event in after.events[-new:])
+        return replace(after, events=(*after.events[:-new], *located), nodes=nodes, revision=before.revision + 1)
 
     def _backdated(self, after: ClusterState, observed: Observed) -> ClusterState:
         """Date steps that a new leader has only heard of by the workers' speed, as training may have stood still since.
@@ -189,7 +193,7 @@ def _removals(
     old, view = before.view, after.view
     if old is None or view is None or view.number == old.number or after.is_rolling_back:
         return
-    exited = {event.worker for event in after.events if event.kind in (EventKind.DIED, EventKind.EXCUSED)}
+    exited = {event.worker for event in after.events if event.kind in REPORTED_EXITS}
     groups: dict[tuple[str, str], list[WorkerId]] = {}
     for worker in old.workers:
         if (

@@ -177,10 +177,11 @@ class LeaderState:
         return self._recorder.record(self.cluster_state, new, self.observed, self.now, wall)
 
     def timed(self, progress: Progress, leader: str, wall: float) -> Progress:
-        """Return `progress` with the time of the last step. Call this at least twice a second."""
+        """Return `progress` with the last step's time and the newest signal. Call this at least twice a second."""
         assert self.cluster_state is not None
         self._recorder.awake(leader, self._monotonic(), wall)
-        return self._recorder.timed(progress, self.cluster_state, wall)
+        warning = max(filter(None, (heard.status.warning for heard in self.observed.agents.values())), default=None)
+        return self._recorder.timed(replace(progress, warning=warning), self.cluster_state, wall)
 
     def committed(self, cluster_state: ClusterState) -> None:
         """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""

@@ -117,7 +117,9 @@ def next_view(
         stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
-        reason = cluster_state.rollbacks[-1].reason if cluster_state.is_rolling_back else "all workers had died"
+        reason = (
+            cluster_state.rollbacks[-1].reason if cluster_state.is_rolling_back else _end_of_all(cluster_state, view)
+        )
         return _start(cluster_state, waiting, observed, now, wall, reason)
     new: list[ViewMember] = []
     if waiting:
@@ -202,6 +204,12 @@ def _departing_holders(cluster_state: ClusterState, view: View, observed: Observ
         and p.worker not in view.worker_set
         and p.worker not in cluster_state.dead_set
     ]
+
+
+def _end_of_all(cluster_state: ClusterState, view: View) -> str:
+    """Return the reason for a restart after all members of `view` have ended: an orderly exit is no death."""
+    left = {event.worker for event in cluster_state.events if event.kind in (EventKind.EXITED, EventKind.REMOVED)}
+    return "all workers had left" if left >= view.worker_set else "all workers had died"
 
 
 def _start(

@@ -31,6 +31,7 @@ from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
 
 POISON_DEATHS = 3
+ASKED_TO_LEAVE = "asked to leave by SIGTERM, as at a time limit or a preemption"
 DEATHS_KEPT = 32
 REACHED_EVERY_S = 1.0  # progress is committed this often: a new leader may count `lost_steps` wrong by as much
 
@@ -150,10 +151,25 @@ def exit_event(report: ProcessReport, cluster_state: ClusterState, wall: float) 
     worker, text = report.worker, f"{report.worker} {end_of(report)}"
     if report.exit_code == 0 or was_sent_away(worker, cluster_state):
         return Event(wall, EventKind.EXITED, text, worker)
+    if _has_handed_over(report, cluster_state):
+        return Event(
+            wall, EventKind.REMOVED, f"{worker} was {ASKED_TO_LEAVE}", worker, cause="SIGTERM", workers=(worker,)
+        )
     cause = report.death or ("removed" if report.exit_code == EVICTED else cause_of(report.exit_code))
     return Event(
         wall, EventKind.DIED, text, worker, step=report.step if worker in _members(cluster_state) else None, cause=cause
     )
+
+
+def _has_handed_over(report: ProcessReport, cluster_state: ClusterState) -> bool:
+    """Return whether a member has exited after SIGTERM, as the last one does once it has saved the state.
+
+    If its agent has exited too, only the launcher reports it, as lost with its host.
+    """
+    slot = cluster_state.slot_of.get(report.worker)
+    is_leaving = slot is not None and slot.state is IncarnationState.LEAVING and slot.worker in _members(cluster_state)
+    is_intended = cluster_state.must_leave(report.worker) or bool(cluster_state.stop)
+    return is_leaving and not is_intended and (report.exit_code == EVICTED or report.death == "host")
 
 
 def _with_last_steps(cluster_state: ClusterState, exits: Iterable[Event], observed: Observed) -> ClusterState:

@@ -65,8 +65,7 @@ class GradientCollection:
         self._anything_left = False
         self.stepped = False  # some optimizer has been stepped since the current batch began
         self.is_loader_loop = False  # the loop is over run.loader(), where passes and post-backward code share a body
-        for optimizer in prepared.optimizers:
-            optimizer.register_step_pre_hook(self._before_step)
+        self._handles = [optimizer.register_step_pre_hook(self._before_step) for optimizer in prepared.optimizers]
         for obj in (*prepared.optimizers, *prepared.models):
             zero_grad_patch.watch(obj, self)
 
@@ -153,12 +152,19 @@ class GradientCollection:
         """Turn off the checks for misuse until the next step begins, as at the end of training."""
         self._in_pass = self._watching = False
 
+    def close(self) -> None:
+        """Remove the hooks. Those on parameters form a cycle that the garbage collector cannot free."""
+        self.stop_watching()
+        for handle in self._handles:
+            handle.remove()
+
     # Checks for misuse
 
     def _hook(self) -> None:
         for index, parameter in enumerate(self._parameters):
             if parameter.requires_grad and not self._hooked[index]:
-                parameter.register_post_accumulate_grad_hook(functools.partial(self._after_backward, index))
+                hook = functools.partial(self._after_backward, index)
+                self._handles.append(parameter.register_post_accumulate_grad_hook(hook))
                 self._hooked[index] = True
 
     def _after_backward(self, index: int, parameter: Tensor) -> None:

@@ -1,0 +1,52 @@
+"""The record of the host on which a job without `--on` runs, for commands on other hosts that share its folder.
+
+Such a job listens only on the loopback interface. On a login node it would look like a job without a leader.
+"""
+
+import shlex
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.filesystem import write_atomically
+from orch_runtime.agent import folder
+from orch_runtime.local import slurm_allocation
+
+FILE = "host.json"
+
+
+@dataclass(frozen=True, slots=True)
+class JobHost:
+    """The host of a job's only agent, with its Slurm job and node if it has those."""
+
+    name: str
+    slurm_job: str = ""
+    slurm_node: str = ""
+
+    def advice(self, job: str, words: str) -> str:
+        """Return a sentence that says how to run `orch WORDS` for the job."""
+        command = f"orch {words} --job {shlex.quote(job)}"
+        if not (self.slurm_job and self.slurm_node):
+            return f"job {job} runs on {self.name}, and answers only there: on that host, type: {command}"
+        srun = f"srun --jobid={self.slurm_job} --overlap --nodes=1 --ntasks=1 --nodelist={shlex.quote(self.slurm_node)}"
+        return f"job {job} runs on {self.slurm_node}, and answers only there: type: {srun} {command}"
+
+
+def record(path: Path) -> None:
+    """Record that this host runs the job in the folder `path`."""
+    allocation = slurm_allocation.current()
+    in_slurm = () if allocation is None else (allocation.number, allocation.own_node)
+    with suppress(OSError):  # the agent reports a full disk
+        write_atomically(path / FILE, codec.encode(JobHost(socket.gethostname(), *in_slurm)))
+
+
+def other(path: Path) -> JobHost | None:
+    """Return the host of the job in the folder `path`, if the job is running and that is not this host."""
+    with suppress(OSError, MalformedMessage):
+        host = codec.decode(JobHost, (path / FILE).read_bytes())
+        if host.name != socket.gethostname() and folder.is_living(path):
+            return host
+    return None

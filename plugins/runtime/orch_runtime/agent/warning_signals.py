@@ -1,0 +1,161 @@
+"""An agent's response to SIGUSR1 and SIGUSR2, with which a scheduler warns of a time limit.
+
+A scheduler may signal one process of a job, each host's agent, or every process. The effect is the same:
+
+* The script's own handler runs once in every worker. An agent reports the signal to the leader, which repeats it to all
+  agents in its `Progress`. Each agent then signals its workers, unless the scheduler has done so.
+* The job writes a checkpoint and keeps training. If its Slurm job is to be requeued, it stops with that checkpoint
+  instead. Slurm is asked only after the job has ended, so no time limit applies to the save.
+"""
+
+import asyncio
+import math
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.summary import Summary
+from orch_runtime.local import slurm_allocation
+from orch_runtime.local.slurm_allocation import SlurmJob
+from orch_runtime.messages.status import WarningSignal
+from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.protocol.leader import decisions
+
+SAME_SIGNAL_S = 3.0  # the copies of one signal reach an agent within this time
+SPREAD_S = 0.3  # a scheduler signals all processes of a host within this time
+RELAYED_SPREAD_S = 2.0  # and all hosts within this time
+REPORTED_S = 30.0  # how long a signal stays in the agent's status, which outlasts an election
+
+
+class WarningSignals:
+    """The warning signals that one agent has received, directly or from the leader. Use it on the event loop.
+
+    Args:
+        job: Returns the job's description, with the coordinators' current addresses.
+        state: Returns the newest cluster state.
+        processes: Returns this host's workers.
+        sent_to_all: Returns the numbers of the signals that all of the agent's children have received since last time.
+        announce: Shows a message to the user. Any thread may call it.
+    """
+
+    def __init__(
+        self,
+        job: Callable[[], JobFile],
+        state: Callable[[], ClusterState | None],
+        processes: Callable[[], Sequence[Process]],
+        sent_to_all: Callable[[], bytes],
+        announce: Callable[[str], None],
+    ) -> None:
+        self._job, self._state, self._processes = job, state, processes
+        self._sent_to_all, self._announce = sent_to_all, announce
+        self._own: WarningSignal | None = None
+        self._newest_at = 0.0  # of the signals that the leader has repeated
+        self._handled_at: dict[int, float] = {}  # monotonic time, by signal
+        self._broadcast_at: dict[int, float] = {}  # likewise: when the workers were last found to have received it
+        self._relayed: set[int] = set()  # raised by `hear`, and not received yet
+        self.wants_requeue = False  # the job must stop, so that its Slurm job can be requeued
+
+    @property
+    def report(self) -> WarningSignal | None:
+        """The signal to report to the leader, if this agent has just received one or stops the job for it."""
+        is_recent = self._own is not None and time.time() - self._own.at < REPORTED_S
+        return self._own if is_recent or self.wants_requeue else None
+
+    def receive(self, number: int) -> None:
+        """Handle a signal that this process has received."""
+        is_relayed = number in self._relayed
+        self._relayed.discard(number)
+        if self._is_copy(number):
+            asyncio.get_running_loop().call_later(SPREAD_S, self._note_broadcasts)  # or the next signal would count
+            return
+        self._handled_at[number] = time.monotonic()
+        asyncio.get_running_loop().call_later(RELAYED_SPREAD_S if is_relayed else SPREAD_S, self._forward, number)
+        name = signal.Signals(number).name
+        requeues, why_not = self._judge_requeue(name)
+        self.wants_requeue |= requeues
+        if is_relayed:
+            return
+        self._own = WarningSignal(time.time(), number)
+        if requeues:
+            self._announce(f"{name}: the job stops with a checkpoint, and its Slurm job is requeued")
+        else:
+            threading.Thread(target=self._request_checkpoint, args=(name, why_not), name="warning", daemon=True).start()
+
+    def hear(self, warning: WarningSignal | None) -> None:
+        """Raise a signal that the leader repeats in this process, where a mode may have its own handler for it."""
+        if warning is not None and warning.at > self._newest_at:
+            self._newest_at = warning.at
+            if warning != self._own and not self._is_copy(warning.number):
+                self._relayed.add(warning.number)
+                signal.raise_signal(warning.number)
+
+    def end_slurm_job(self, summary: Summary) -> None:
+        """Requeue the Slurm job of a job that has stopped for that, or else release it if nothing else will. Blocks."""
+        spec = self._job().spec
+        if (slurm_job := slurm_allocation.of_job(spec)) is None:
+            return
+        try:
+            if self.wants_requeue and summary.status is JobStatus.INTERRUPTED:
+                why_not = self._objection(summary, slurm_job)
+                self._announce(f"Slurm job {slurm_job.name} {why_not or 'is requeued, and will resume by itself'}")
+                if not why_not:
+                    slurm_job.requeue()
+                    return
+            if spec.cluster is not None:
+                slurm_job.cancel_without_script()
+        except OrchError as error:
+            self._announce(f"{error}; check the Slurm job with squeue, and submit it again if it has to continue")
+
+    def _objection(self, summary: Summary, slurm_job: SlurmJob) -> str:
+        """Return why a job that has stopped for a requeue must not be requeued, or ""."""
+        if slurm_job.is_ending():
+            return "is not requeued, because it was cancelled or has reached its time limit before the job had stopped"
+        if traits_of(self._job().spec.mode).script_saves:  # orch may see neither its steps nor its checkpoints
+            return ""
+        if not summary.final_checkpoint or summary.steps <= summary.resumed_at:
+            return "is not requeued, because it has saved no new step: the next run would repeat this one"
+        return ""
+
+    def _is_copy(self, number: int) -> bool:
+        return time.monotonic() - self._handled_at.get(number, -math.inf) < SAME_SIGNAL_S
+
+    def _judge_requeue(self, name: str) -> tuple[bool, str]:
+        """Return whether the signal `name` requeues the job's Slurm job, and otherwise a reason worth reporting."""
+        spec, state = self._job().spec, self._state()
+        is_asked = spec.requeue or (state is not None and decisions.requeue_signal(state) == name)
+        if not is_asked or (slurm_job := slurm_allocation.of_job(spec)) is None:
+            return False, ""
+        if spec.max_resubmits is not None and slurm_job.restarts >= spec.max_resubmits:
+            return False, f"; its Slurm job is not requeued again (--max-resubmits {spec.max_resubmits})"
+        return True, ""
+
+    def _note_broadcasts(self) -> None:
+        self._broadcast_at |= dict.fromkeys(self._sent_to_all(), time.monotonic())
+
+    def _forward(self, number: int) -> None:
+        self._note_broadcasts()
+        if self._broadcast_at.get(number, -math.inf) >= self._handled_at[number]:
+            return
+        for pid in (pid for one in self._processes() if not one.ended for pid in (one.pid, *one.other_pids)):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def _request_checkpoint(self, name: str, remark: str) -> None:
+        from orch_runtime.rpc import client
+
+        job = self._job()
+        try:
+            client.command(
+                [one.address for one in job.coordinators], job.token, "checkpoint", {}, tls_token=job.tls_token
+            )
+        except OrchError as error:
+            self._announce(f"{name}: the job keeps training without a new checkpoint: {error}{remark}")
+        else:
+            self._announce(f"{name}: the job writes a checkpoint and keeps training{remark}")

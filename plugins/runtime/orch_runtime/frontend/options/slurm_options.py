@@ -1,0 +1,64 @@
+"""The defaults and checks for a command that runs inside a Slurm allocation, such as in the user's sbatch script."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.launcher_options import On
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.local import slurm_allocation
+from orch_runtime.local.slurm_allocation import OPTION
+
+DETACHED = (
+    "Slurm ends this job as soon as the sbatch script ends: leave out --detach, or let the script run orch attach"
+)
+
+
+def with_workers(given: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return click's parameters with the number of workers that fills the allocation, if `--on` selects that."""
+    backend, _, target = (given.get("on") or "").partition(":")
+    if not slurm_allocation.is_named(backend, target) or given["workers"] is not None:
+        return given
+    if (allocation := slurm_allocation.current()) is None:
+        return {**given, "workers": 1}  # the launcher explains what is missing
+    if not allocation.own_node and not given["per_host"]:
+        return given  # this host has other GPUs than the nodes
+    per_node = given["per_host"] or max(1, checks.gpus() // given["procs_per_worker"])
+    return {**given, "workers": per_node * max(1, allocation.node_count - (given["spare_hosts"] or 0))}
+
+
+def check_requeue(given: Mapping[str, Any], on: On | None, *, resumes: bool) -> None:
+    """Refuse `--requeue` where it cannot continue the job. `resumes` is whether repeating the command does that."""
+    if not given.get("requeue"):
+        return
+    if on is not None and not _is_allocation(on):
+        checks.refuse(f"--on {on.backend} replaces its hosts by itself: leave out --requeue, or use {OPTION}")
+    if not resumes:
+        checks.refuse("Slurm repeats the command after --requeue, which would not continue the job: add --auto-resume")
+
+
+def warnings(options: RunOptions, subcommand: str) -> list[str]:
+    """Return warnings about a command that does not use its allocation as the user probably expects.
+
+    Raises a usage error if every task of an `srun` would start a job on all nodes.
+    """
+    spec, on = options.asked, options.on
+    if (allocation := slurm_allocation.current()) is None:
+        return ["--requeue has no effect outside of a Slurm job"] * spec.requeue
+    command, is_bound = f"orch {subcommand} {OPTION} ...", on is None or _is_allocation(on)
+    found = [DETACHED] * (options.detach and is_bound)
+    if allocation.tasks > 1:
+        text = f"srun has started this command {allocation.tasks} times"
+        if on is not None and _is_allocation(on):
+            checks.refuse(f"{text}: leave out srun, because {OPTION} starts the processes on the other nodes")
+        found.append(
+            f"{text}, and each is a separate job; for one job on all nodes, leave out srun and use `{command}`"
+        )
+    elif (on is None or str(on) == slurm_allocation.BACKEND) and (idle := allocation.other_nodes()):
+        name = allocation.job.name
+        found.append(f"Slurm job {name} also has {idle}, which this job leaves idle; to train there, use `{command}`")
+    return found
+
+
+def _is_allocation(on: On) -> bool:
+    return slurm_allocation.is_named(on.backend, on.target)

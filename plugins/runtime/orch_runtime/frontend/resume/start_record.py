@@ -1,0 +1,26 @@
+"""The record in a job's store of the checkpoint from which a run starts, which makes a later resume follow that run."""
+
+from dataclasses import replace
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.checkpoints import starts
+from orch_runtime.frontend.resume.find_checkpoints import Resumed
+from orch_runtime.protocol.checkpoint.names import run_id
+
+
+def write(store: CheckpointStore, spec: JobSpec, started_at: float, resumed: Resumed) -> None:
+    """Record from which checkpoint a run starts. Raises ConfigurationError if that fails for a run that goes back.
+
+    The workers record any other run later.
+    """
+    start = starts.start_of(run_id(started_at), starts.facts_of(spec, started_at), resumed.origins)
+    try:
+        starts.write(store, replace(start, goes_back=resumed.goes_back))
+    except (OrchError, OSError) as error:
+        if resumed.is_named:
+            raise ConfigurationError(
+                f"the store cannot record that the job goes back to step {resumed.step} ({error}): make it writable, "
+                "and repeat the command"
+            ) from error

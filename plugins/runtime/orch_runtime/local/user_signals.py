@@ -1,0 +1,11 @@
+"""SIGUSR1 and SIGUSR2, with which schedulers announce a time limit, and which must not end any process of a job."""
+
+import signal
+
+NUMBERS = (signal.SIGUSR1, signal.SIGUSR2)
+
+
+def ignore() -> None:
+    """Ignore both signals in this process and in the programs that it starts, until they install a handler."""
+    for number in NUMBERS:
+        signal.signal(number, signal.SIG_IGN)

@@ -1,0 +1,80 @@
+"""Tests of the defaults, refusals and warnings of `orch run` inside a Slurm allocation."""
+
+import click
+import pytest
+
+from orch_runtime.frontend.options import run_checks, slurm_options
+from tests.support.run_options import parse_run
+
+BATCH = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_JOB_NUM_NODES": "3", "SLURMD_NODENAME": "n1"}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_batch_script(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("ORCH_HOME", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))  # as on a node without scontrol
+    for name, value in BATCH.items():
+        monkeypatch.setenv(name, value)
+    (tmp_path / "train.py").touch()
+
+
+def warnings(words):
+    options = parse_run([*words.split(), "train.py"])
+    return "".join(slurm_options.warnings(options, "run"))
+
+
+@pytest.mark.parametrize(
+    ("gpus", "words", "workers"),
+    [(0, "", 3), (8, "", 24), (8, "--procs-per-worker 4", 6), (8, "--spare-hosts 1", 16), (8, "--workers 5", 5)],
+)
+def test_the_workers_fill_the_allocation(monkeypatch, gpus, words, workers):
+    monkeypatch.setattr(run_checks, "gpus", lambda: gpus)
+    assert parse_run(["--on", "slurm:allocation", *words.split(), "train.py"]).asked.workers == workers
+
+
+def test_a_login_node_does_not_guess_the_gpus_of_the_nodes(monkeypatch):
+    monkeypatch.delenv("SLURMD_NODENAME")
+    with pytest.raises(click.UsageError, match="needs --workers"):
+        warnings("--on slurm:allocation")
+
+
+@pytest.mark.parametrize("words", ["", "--on slurm --workers 2"])
+def test_idle_nodes_are_named_with_the_option_that_uses_them(words):
+    assert "also has n[1-3] except n1, which this job leaves idle" in warnings(words)
+    assert "`orch run --on slurm:allocation ...`" in warnings(words)
+
+
+def test_a_job_that_uses_all_nodes_gets_no_warning(monkeypatch):
+    assert not warnings("--on slurm:allocation")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "n1")
+    assert not warnings("")
+
+
+def test_the_tasks_of_srun_are_told_how_to_form_one_job(monkeypatch):
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "3")
+    assert "each is a separate job; for one job on all nodes, leave out srun" in warnings("")
+    with pytest.raises(click.UsageError, match="3 times: leave out srun"):
+        warnings("--on slurm:allocation")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--requeue", "add --auto-resume"),
+        ("--requeue --auto-resume --on slurm --workers 1", "replaces its hosts by itself"),
+    ],
+)
+def test_a_requeue_that_would_not_continue_the_job_is_refused(words, message):
+    with pytest.raises(click.UsageError, match=message):
+        warnings(words)
+
+
+def test_a_requeue_outside_of_slurm_is_only_a_warning(monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID")
+    assert warnings("--requeue --auto-resume") == "--requeue has no effect outside of a Slurm job"
+
+
+def test_a_detached_job_is_warned_that_it_ends_with_the_script():
+    assert "leave out --detach" in warnings("--on slurm:allocation --detach")
+    assert "--detach" not in warnings("--on slurm --workers 2 --detach")
