@@ -1,5 +1,6 @@
 """The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/reference/training-api.md."""
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -9,6 +10,7 @@ import torch
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker import refusals
 from orch_runtime.worker.adapter_session import AdapterSession
+from orch_runtime.worker.internals.notebook_cells import CellCall
 from orch_runtime.worker.loops.batch_loop import Batches
 from orch_runtime.worker.loops.epoch_loop import Epochs
 from orch_runtime.worker.loops.evaluation_loop import Evaluation
@@ -24,6 +26,7 @@ Item = TypeVar("Item")
 T = TypeVar("T")
 
 _run: "Run | None" = None
+_first_init: CellCall | None = None
 
 
 def init() -> "Run":
@@ -31,7 +34,7 @@ def init() -> "Run":
 
     Call this before you build the model: it seeds torch, numpy and random with the job's seed. Under ``orch run`` the
     process is one of the job's workers. Under plain ``python`` it is a job with a single worker. Later calls return the
-    same run and do not seed again.
+    same run and do not seed again, except that a notebook's cell gets a new run when it is run again.
 
     Returns:
         The one :class:`Run` of this process.
@@ -39,7 +42,13 @@ def init() -> "Run":
     Raises:
         ConfigurationError: An ``ORCH_*`` environment variable has an invalid value.
     """
-    run = current()
+    global _run, _first_init
+    session, call = current()._session, CellCall.of(sys._getframe(1))
+    is_idle = session.setting.alone and not session.loops.position.in_epochs
+    if is_idle and _first_init is not None and call.repeats(_first_init, has_trained=session.steps.started):
+        session.close()
+        _run = _first_init = None
+    run, _first_init = current(), _first_init or call
     refusals.note_init()
     run._session.begin()
     return run

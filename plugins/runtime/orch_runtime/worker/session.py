@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -323,6 +324,14 @@ class Session:
             callback()
         self.steps.curves.finish_transfers()
         self.loops.settle()
+
+    def close(self) -> None:
+        """Finish a session under plain Python now, because another one takes its place."""
+        atexit.unregister(self._at_exit)
+        with suppress(OrchError):  # of a cell that has failed or was interrupted
+            self.settle()
+        if self.steps.started:
+            self.steps.gradients.close()
 
     def _at_exit(self) -> None:
         """Finish the session and write the summary when a script under plain Python exits."""
