@@ -7,6 +7,7 @@ declaration (`Flag.check`), where the reader of the configuration file still kno
 import difflib
 import os
 import re
+import shlex
 import shutil
 import sys
 from collections.abc import Callable, Sequence
@@ -171,6 +172,12 @@ def script_to_run(script: str | None, *, module: bool) -> str:
         refuse(f"the script {script!r} cannot be read: {error.strerror}")
     if not os.access(path, os.R_OK):
         refuse(f"the script {script!r} cannot be read: permission denied")
+    if path.suffix == ".ipynb":
+        refuse(
+            f"{script!r} is a notebook, not a script: put its training in a function, and call "
+            "orch_jobs.launch(function, workers=N) in a cell (docs/guide/python-and-notebooks.md), or convert it with "
+            f"`jupyter nbconvert --to script {shlex.quote(script)}`"
+        )
     return script
 
 
