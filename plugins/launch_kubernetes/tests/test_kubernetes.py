@@ -127,6 +127,24 @@ def test_each_agent_is_a_job_with_one_pod_and_only_a_secret_has_the_token(site: 
     assert spec["restartPolicy"] == "Never"
 
 
+def test_the_variables_of_the_env_option_are_only_in_the_secret(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LAB_KEY", "made-up")
+    site.make(env="LAB_*").start(1, 1)
+    secret, made = site.applied()
+    assert secret["stringData"]["LAB_KEY"] == "made-up"
+    assert '"key": "LAB_KEY"' in json.dumps(made)
+    assert "made-up" not in json.dumps(made) + "".join(site.typed())
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [({"prefix": ("bwrap",)}, "--agent-prefix does not work"), ({"environment": {"token": "x"}}, "uses the key token")],
+)
+def test_a_command_that_a_pod_cannot_run_is_refused(site: Site, changes: Object, said: str) -> None:
+    with pytest.raises(ConfigurationError, match=said):
+        orch_make_launcher("", {"image": "mine"}, replace(site.command, **changes))
+
+
 def test_what_would_be_applied_is_shown(site: Site) -> None:
     (site.folder / "token").unlink()
     shown = json.loads(site.make(namespace="lab").preview(2, 1))
