@@ -87,6 +87,11 @@ def test_a_mistake_is_one_sentence_without_the_value(orch, command, words, said)
     assert "made" not in told
 
 
+def test_a_hash_seed_that_the_workers_would_not_get_is_refused(orch):
+    code, _, told = orch("run", "--env", "PYTHONHASHSEED=1", "train.py")
+    assert (code, "give --seed instead" in told) == (2, True)
+
+
 def test_the_hint_about_torchrun_omits_a_value_that_was_typed_for_a_secret(orch):
     _, _, told = orch("run", "--secret", f"LAB_KEY={VALUE}", "--secret", "LAB_KEY", "--nnodes", "2", "train.py")
     assert "orch torchrun --secret ... --secret LAB_KEY --nnodes 2" in told

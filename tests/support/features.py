@@ -39,6 +39,7 @@ PROMISES = (
     "final state",
     "results of vanishing hosts",
     "a secret token",
+    "secrets and containers",
     "the main worker's saves",
     "continued loggers",
     "failed set-ups",

@@ -118,6 +118,18 @@ def test_what_an_agent_prints_comes_here(site: Site) -> None:
     assert not [*site.folder.glob("orch-job-*")], "the store's folder, which holds the token"
 
 
+def test_an_agent_has_the_named_variables_and_a_prefix_from_the_path(site: Site, monkeypatch) -> None:
+    monkeypatch.setenv("FLAVOUR", "bitter")
+    prefix = ("sh", "-c", 'echo "$0 $1"; shift; exec "$@"', "--join", "of-the-prefix")
+    ray = orch_make_launcher("", {"env": "FLAV*"}, replace(site.command, environment={}, prefix=prefix))
+    ray.start(1, 1)
+    [name] = ray.agents()
+    wait_until(lambda: ray.agents() and site.output(name).count("\n") == 2)
+    assert site.output(name).startswith("--join of-the-prefix\n")
+    assert site.output(name).endswith(" --join a:1 --relayed=FLAVOUR\n")
+    ray.close()
+
+
 def test_agents_are_found_again_and_one_that_waits_for_a_node_need_not_come(site: Site) -> None:
     orch_make_launcher("", {}, site.command).start(2, 3)
     again = orch_make_launcher("", {}, site.command)

@@ -17,6 +17,7 @@ from orch_runtime.frontend.options.flag_lists import names_where
 from orch_runtime.frontend.options.run_checks import refuse
 from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.variable_checks import NAME, literals
+from orch_runtime.mode_traits import traits_of
 
 #: The variables that orch sets or removes for a job's processes.
 OF_ORCH = re.compile(
@@ -36,7 +37,7 @@ def with_variables(spec: JobSpec, given: Mapping[str, Any]) -> JobSpec:
     variables = {name: os.environ[name] for name in copied if name not in secrets} | written
     for name in (*variables, *secrets):
         _check(name, variables.get(name, os.environ.get(name, "")))
-    if not spec.mode and "PYTHONHASHSEED" in variables:
+    if "PYTHONHASHSEED" in variables and traits_of(spec.mode).uses_protocol:
         refuse("orch derives PYTHONHASHSEED from the job's seed: give --seed instead")
     return replace(spec, variables=variables, secrets=tuple(secrets))
 
