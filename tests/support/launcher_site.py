@@ -9,9 +9,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Any
 
+import pytest
 import torch
 
 import kubelet
@@ -21,7 +24,7 @@ from orch_testing.netns import Hosts
 from ray_cluster import RayCluster
 from ssh_servers import SSHD, start_servers
 from tests.support import scratch_launcher
-from tests.support.launched import JOB, Launched, members
+from tests.support.launched import JOB, Launched, Status, members
 
 STEPS = 1000
 #: Trains slowly until the test creates `hurry`, and fails once the test has created `fail`.
@@ -61,7 +64,7 @@ class Site(ExitStack):
     The submitting host has the bucket's variables, with `secret_key`. The engine's own files are in `engine_folder`.
     """
 
-    def __init__(self, launcher, folder, monkeypatch, secret_key="none"):
+    def __init__(self, launcher: str, folder: Path, monkeypatch: pytest.MonkeyPatch, secret_key: str = "none") -> None:
         super().__init__()
         self.hosts, self.signals, self.project = (
             self.enter_context(Hosts(("a", "b", "c", "s3"))),
@@ -70,6 +73,7 @@ class Site(ExitStack):
         )
         short, nodes = Path(self.enter_context(tempfile.TemporaryDirectory())), [self.hosts[name] for name in "abc"]
         self.engine_folder = short
+        environment: Mapping[str, str]
         environment, self.on, self.home = os.environ, ["--on", launcher], self.project / ".orch"
         self.saved_files = self.project
         match launcher:
@@ -98,7 +102,7 @@ class Site(ExitStack):
         )
         (self.project / "train.py").write_text(SCRIPT)
 
-    def _serve_bucket(self, folder, secret_key):
+    def _serve_bucket(self, folder: Path, secret_key: str) -> dict[str, str]:
         (folder / "s3" / "bucket").mkdir(parents=True)
         host = self.hosts["s3"]
         words = [sys.executable, "-m", "localbucket", str(folder / "s3"), "--host", host.address, "--port", "9000"]
@@ -106,31 +110,31 @@ class Site(ExitStack):
         secrets = {"AWS_ACCESS_KEY_ID": "none", "AWS_SECRET_ACCESS_KEY": secret_key}
         return {"AWS_ENDPOINT_URL": f"http://{host.address}:9000", "AWS_REGION": "us-east-1", **secrets}
 
-    def end(self, code):
+    def end(self, code: int) -> Any:
         """Wait for the job to exit with `code` and for its agents to be gone, and return its summary."""
         assert self.job.end() == code, self.job.output()[-5000:]
         self.job.until(lambda: not self.agents())
         return json.loads((self.home / JOB / "summary.json").read_text())
 
-    def agents(self):
-        found = []
+    def agents(self) -> list[int]:
+        found: list[int] = []
         for pid in (pid for host in self.hosts for pid in host.pids()):
             with suppress(OSError):
                 words = Path(f"/proc/{pid}/cmdline").read_text().split("\0")
                 found += [pid] if words[1:4] == ["-Pm", "orch_core.cli.main", "agent"] else []
         return found
 
-    def printed(self, pattern):
+    def printed(self, pattern: str) -> list[str]:
         """Return the words of the last command that the job has printed after `pattern`, without `orch`."""
         return shlex.split(re.findall(rf"{pattern}: orch (.*)", self.job.output())[-1])
 
-    def export(self, *name):
+    def export(self, *name: str) -> tuple[int, Any]:
         """Export a checkpoint, and return its step and its weights."""
         said = self.job.orch("checkpoint", "export", str(file := self.signals / "exported.pt"), *name)
         assert (step := re.search(r"optimizers of \w+-step-(\d+)", said)), said
         return int(step[1]), torch.load(file)["model"]
 
-    def trains_beyond(self, step):
+    def trains_beyond(self, step: int) -> Status:
         return self.job.wait_for(
             lambda now: now["status"] == "running" and len(members(now)) == 2 and now["step"] > step
         )

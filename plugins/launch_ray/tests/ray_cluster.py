@@ -3,10 +3,10 @@
 import os
 import subprocess
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
-from orch_testing.netns import Host, Hosts
+from orch_testing.netns import Host
 from orch_testing.polling import hang_limit
 
 RAY = (sys.executable, "-m", "ray.scripts.scripts")
@@ -21,7 +21,7 @@ class RayCluster:
     The hosts named in `without_room` have no CPUs and GPUs for agents.
     """
 
-    def __init__(self, hosts: Hosts, folder: Path, without_room: Collection[str] = ()) -> None:
+    def __init__(self, hosts: Iterable[Host], folder: Path, without_room: Collection[str] = ()) -> None:
         self._folder, self._without_room = folder, without_room
         head, *others = hosts
         address = f"{head.address}:{PORT}"
