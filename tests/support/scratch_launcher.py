@@ -27,6 +27,7 @@ class Scratch(Launcher):
 
     def __init__(self, root: str, options: Mapping[str, str], agent: AgentCommand) -> None:
         self._root, self._agent = Path(root), agent.with_variables(options.get("env", ""), os.environ)
+        self._claims_to_last = "lasting" in options  # as hosts of ssh and Slurm do
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def room(self, workers: int) -> int:
@@ -35,8 +36,8 @@ class Scratch(Launcher):
     def neighbour(self) -> str:
         return "127.0.0.1"
 
-    def lasting_folders(self) -> Sequence[str]:
-        return ()
+    def lasting_folders(self) -> Sequence[str] | None:
+        return None if self._claims_to_last else ()
 
     def preview(self, count: int, workers: int) -> str:
         return ""

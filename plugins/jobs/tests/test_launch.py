@@ -179,9 +179,11 @@ def test_a_worker_cannot_launch_jobs(project, monkeypatch):
 
 
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
-@pytest.mark.parametrize("sends_folder", [False, pytest.param(True, marks=pytest.mark.thorough)])
-def test_hosts_that_vanish_get_the_function_and_its_modules_and_return_the_result(
-    sends_folder, cell, project, tmp_path, monkeypatch, weights
+@pytest.mark.parametrize(
+    ("sends_folder", "lasting"), [(False, True), pytest.param(True, False, marks=pytest.mark.thorough)]
+)
+def test_other_hosts_get_the_function_and_its_modules_and_return_the_result(
+    sends_folder, lasting, cell, project, tmp_path, monkeypatch, weights
 ):
     monkeypatch.setenv("PYTHONPATH", scratch_launcher.install(tmp_path / "plugin"))
     (project / "train.py").write_text(TRAIN)
@@ -191,7 +193,8 @@ def test_hosts_that_vanish_get_the_function_and_its_modules_and_return_the_resul
     on = f"scratch:{tmp_path / 'hosts'}"
     hide = f'mount -t tmpfs none {project} && mkdir .orch && mount -t tmpfs none .orch && exec "$@"'
     prefix = shlex.join(["unshare", "--mount", "sh", "-c", hide, "sh"])  # so that neither side sees the other's files
-    with orch_jobs.launch(names["remote"], on=on, send_folder=sends_folder, agent_prefix=prefix, **SMALL) as job:
+    options = {"send_folder": sends_folder, "agent_prefix": prefix, "on_opt": ["lasting=1"] * lasting}
+    with orch_jobs.launch(names["remote"], on=on, **options, **SMALL) as job:
         model, directory = job.result(HANG_S)
     assert_equal(model, weights)
     assert directory.is_relative_to(tmp_path / "hosts")

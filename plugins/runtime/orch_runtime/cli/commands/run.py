@@ -105,7 +105,8 @@ def execute(options: RunOptions) -> int:
 
 def _warn_about_allocation(options: RunOptions) -> None:
     """Print warnings at once, because the tasks of an `srun` may fail to claim the same folder."""
-    for warning in slurm_options.warnings(options, click.get_current_context().command.name or "run"):
+    context = click.get_current_context(silent=True)
+    for warning in slurm_options.warnings(options, (context and context.command.name) or "run"):
         click.echo(f"orch: {warning}", err=True)
 
 

@@ -88,8 +88,12 @@ class ResultSender:
             self._announce(Holding(True).message())
 
     def _files(self) -> list[SavedFile]:
-        found = saved_files.found(self._path, Path.cwd())
-        return [file for file in found if not lasts_on_hosts(self._job.spec, file.path)]
+        """Return the saved files that vanish with this host, and those in the job's folder, such as a result."""
+        return [
+            file
+            for file in saved_files.found(self._path, Path.cwd())
+            if not lasts_on_hosts(self._job.spec, file.path) or Path(file.path).is_relative_to(self._path)
+        ]
 
     def _places(self) -> Iterator[str]:
         """Yield the folders of this host whose checkpoints the submitting host should have."""
