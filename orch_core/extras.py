@@ -50,7 +50,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("command", "plugins.new"): "testing",
     ("command", "plugins.check"): "testing",
     ("command", "check"): "check",
-    ("command", "demo"): "demo",
+    **{("command", name): "demo" for name in ("demo", "doctor.train")},
     ("command", "torchrun"): "torchrun",
     ("command", "jobs"): "jobs",
     ("command", "replay"): "replay",

@@ -43,6 +43,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "orch replay": "it needs a job with that step; the tests of plugins/replay run it",
     "--resume --guard-opt": "it needs a job that the guard has stopped; `orch demo poison` runs it",
     "--resume-from 200 --skip-steps": "it needs a job with that checkpoint; the tests of plugins/guard skip steps",
+    "orch doctor --train": "the tests of plugins/demo run it",
     "orch demo": "the tests of plugins/demo run all of them",
     "ORCH_HOME=orch-demo": "it opens the page of an ended job, as tests/integration/test_dashboard.py does",
     "cd orch-demo": "test_night.py of plugins/dashboard_panel asks that job",

@@ -1,4 +1,4 @@
-"""The sandbox and the tolerances of `orch check`, for `orch replay`. These names may change in any release."""
+"""The sandbox and the tolerances of `orch check`, for orch's other commands. They may change in any release."""
 
 from typing import Any
 

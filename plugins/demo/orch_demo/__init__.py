@@ -6,4 +6,6 @@ workers' step logs. The rest of the product does not depend on this package.
 `command` defines the subcommand, and each module of `scenarios` is one demo. A scenario receives a `Stage`, through
 which it prints messages, records claims and starts jobs. The jobs train the scripts in `script/`. `report` writes the
 collected results as HTML and JSON.
+
+`self_test` has the trainings of `orch doctor --train`.
 """

@@ -52,11 +52,15 @@ def _run(name: str | None, folder: Path | None, *, dashboard: bool, short: bool)
         raise ConfigurationError(f"there is no demo {name!r}: choose one of {', '.join(scenarios)}")
     from orch_demo.scenario_context import Stage
 
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)  # so that the demo's processes are always cleaned up
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # shells start background jobs with SIGINT ignored
+    interrupt_on_signals()
     where = claim_folder(name, folder)
     return play(scenarios[name], Stage(where, dashboard=dashboard and _has_dashboard(), short=short))
+
+
+def interrupt_on_signals() -> None:
+    """Raise KeyboardInterrupt at each signal that asks this process to end, so that its jobs are always cleaned up."""
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):  # shells start background jobs with SIGINT ignored
+        signal.signal(number, signal.default_int_handler)
 
 
 def load() -> "Mapping[str, Scenario]":

@@ -1,5 +1,6 @@
-"""The entry point that adds `orch demo`."""
+"""The entry point that adds `orch demo`, and the self-test of `orch doctor --train`."""
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from orch_core.hookspecs import hookimpl
@@ -9,7 +10,7 @@ if TYPE_CHECKING:
 
 
 @hookimpl
-def orch_make_command() -> "click.Command":
-    from orch_demo.command import command
-
+def orch_make_command(name: str) -> "click.Command":
+    module = "orch_demo.self_test.command" if name == "doctor.train" else "orch_demo.command"
+    command: click.Command = import_module(module).command
     return command

@@ -1,0 +1,94 @@
+"""An ordinary training loop, optionally with mixed precision or a compiled model.
+
+Under plain Python, the script also checks that PyTorch can train this way here, and compares its first steps with a
+loop on the CPU in float64 that does not use orch.
+"""
+
+import os
+import sys
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+import orch_core as orch
+from orch_demo.self_test import script_support as support
+from orch_demo.self_test.settings import STEPS, Settings
+
+WIDTH, SHARD_SIZE, STEPS_PER_EPOCH = 128, 16, 20
+COMPARED_STEPS = 8  # these have no dropout, because each kind of device draws other random numbers
+
+
+def main() -> None:
+    settings, is_reference = support.set_up(), "ORCH_WORKER" not in os.environ
+    if is_reference and (why := why_not(settings)):
+        support.write_result(skip=why)
+        sys.exit(0)
+    batch_size, has_16_bits = SHARD_SIZE * settings.shards, settings.precision != "float32"
+    dataset = support.samples(STEPS_PER_EPOCH * batch_size)
+    exact = train_on_cpu(dataset, batch_size) if is_reference else None
+
+    run = orch.init()
+    support.require_device(run.device, settings)
+    model = support.network(WIDTH).to(run.device)
+    optimizer = adamw(model)
+    scaler = torch.amp.GradScaler(settings.kind, init_scale=256.0, enabled=settings.precision == "float16")
+    run.prepare(model, optimizer, scaler)
+    # A new worker first sees a smaller batch. By default it would then compile other kernels than its peers have.
+    forward = torch.compile(model, dynamic=False) if settings.compiles else model
+    dtype = getattr(torch, settings.precision) if has_16_bits else None
+    initial = support.flatten(model.parameters())
+
+    for _ in run.epochs(STEPS // STEPS_PER_EPOCH):
+        for x, y in run.loader(dataset, batch_size=batch_size):
+            optimizer.zero_grad()
+            step = run.step
+            with torch.autocast(settings.kind, dtype, enabled=has_16_bits):
+                scores = forward(F.dropout(x, 0.1, training=step >= COMPARED_STEPS))
+            loss = F.cross_entropy(scores.float(), y)
+            scaler.scale(loss).backward()
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            scaler.step(optimizer)
+            scaler.update()
+            if exact is not None and step == COMPARED_STEPS - 1:
+                change = support.flatten(model.parameters()) - initial
+                support.write_result(**support.compare(change, exact, settings.kind, has_16_bits=has_16_bits))
+            support.wait_for_the_test(step)
+
+
+def adamw(model: nn.Module) -> torch.optim.Optimizer:
+    """Create the optimizer. With the default `eps`, Adam would magnify the rounding errors of tiny gradients."""
+    return torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-2)
+
+
+def train_on_cpu(dataset: TensorDataset, batch_size: int) -> Tensor:
+    """Return the change of the weights in the compared steps, computed by plain PyTorch in float64."""
+    model = support.network(WIDTH).double()
+    optimizer, initial = adamw(model), support.flatten(model.parameters())
+    for step in range(COMPARED_STEPS):
+        x, y = (tensor[step * batch_size : (step + 1) * batch_size] for tensor in dataset.tensors)
+        optimizer.zero_grad()
+        F.cross_entropy(model(x.double()), y).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+    return support.flatten(model.parameters()) - initial
+
+
+def why_not(settings: Settings) -> str:
+    """Return why PyTorch itself cannot train with these settings here, or "" if it can."""
+    if settings.precision == "bfloat16" and not support.has_bfloat16(settings.kind):
+        return "this GPU has no bfloat16"
+    if settings.compiles:
+        ones = torch.ones(64, device=settings.kind)  # a broken device fails the part instead
+        try:
+            torch.compile(lambda x: x.sin() + 1)(ones)
+        except Exception as error:  # noqa: BLE001 - compilers, Triton and Dynamo have their own types of errors
+            cause = " ".join(str(error).strip().partition("\n\n")[0].split())
+            return f"torch.compile fails here without orch: {type(error).__name__}: {cause}"
+    return ""
+
+
+if __name__ == "__main__":
+    main()
