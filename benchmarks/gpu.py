@@ -2,21 +2,22 @@
 
     python benchmarks/gpu.py [--fake] [--output gpu.md]
 
-First runs all of `tests/accelerator`, including the long scenarios of failing and hanging devices that CI leaves out.
+First runs `orch doctor --train`, which compares the weights of jobs with kills and resumes.
+
+Then runs all of `tests/accelerator`, including the long scenarios of failing and hanging devices that CI leaves out.
 With three GPUs or more it also kills workers inside NCCL's operations. The tests include FSDP in workers of
 two processes, which need two GPUs, and QLoRA under the Trainer with a paged optimizer.
 
-Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two and four workers, which share the
-accelerator if there is only one. The weights of each precision must be bit-identical.
 Finally `throughput.py` compares with DistributedDataParallel and a plain loop, and with several GPUs `dataplane.py`
 compares with NCCL.
 
-`--fake` uses a simulated device to check this program itself, and measures no speeds.
+`--fake` uses a simulated device to check this program itself, and runs neither of these two.
 """
 
 import argparse
 import datetime
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -27,15 +28,17 @@ from pathlib import Path
 import torch
 
 from orch_testing.die_with_parent import end_with_parent
-from orch_testing.live import LiveJob
 
 ROOT = Path(__file__).parents[1]
-SCRIPT = ROOT / "tests" / "scripts" / "on_accelerator.py"
-PRECISIONS = ("float32", "bfloat16", "float16")
-WORKERS = (1, 2, 4)
 KILLS = "tests/chaos/test_collective.py::test_nobody_hangs_and_no_bit_changes[3-accelerator-4]"
 QLORA = "plugins/integration_transformers/tests/test_qlora.py"
 HANG_S = 3600.0
+WITH_FAKE = """
+import os
+from orch_testing import fake_device
+fake_device.install()
+os.environ["ACCELERATE_TORCH_DEVICE"] = fake_device.DEVICE
+"""
 
 
 def main() -> int:
@@ -51,16 +54,35 @@ def main() -> int:
             file=sys.stderr,
         )
         return 2
+    parts = [f"# orch on {name_of_device()}", versions()]
+
+    def add(*sections: str) -> None:
+        """Write the report after each part, so that a later one that hangs does not lose it."""
+        parts.extend(sections)
+        options.output.write_text("\n\n".join(parts) + "\n")
+
+    trains, report = self_test(fake=options.fake)
+    add(report)
     passed, tests = test(kills=options.fake or torch.accelerator.device_count() >= 3)
-    equal, weights = compare_weights()
-    speed = "Nothing is measured without a GPU." if options.fake else speeds()
-    parts = [f"# orch on {name_of_device()}", versions(), "## Tests", tests, "## Weights", weights, "## Speed", speed]
-    options.output.write_text("\n\n".join(parts) + "\n")
+    add("## Tests", tests)
+    add("## Speed", "Nothing is measured without a GPU." if options.fake else speeds())
     print(
-        f"{options.output} has the report: the tests {'passed' if passed else 'FAILED'}, the weights of each precision "
-        f"are {'equal' if equal else 'NOT EQUAL'}"
+        f"{options.output} has the report: `orch doctor --train` {'passed' if trains else 'FAILED'}, "
+        f"the tests {'passed' if passed else 'FAILED'}"
     )
-    return 0 if passed and equal else 1
+    return 0 if passed and trains else 1
+
+
+def self_test(*, fake: bool) -> tuple[bool, str]:
+    """Run `orch doctor --train`, and return whether it passes, and its report as a section."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "with_fake.py").write_text(WITH_FAKE)
+        report = Path(folder, "report.md")
+        report.touch()
+        command = [sys.executable, "-P", "-m", "orch_core.cli.main", "doctor", "--train", f"--report={report}"]
+        command += ["--import=with_fake"] * fake
+        done = subprocess.run(command, cwd=folder, check=False, preexec_fn=end_with_parent)
+        return done.returncode == 0, re.sub(r"(?m)^#", "##", report.read_text().strip())
 
 
 def test(*, kills: bool) -> tuple[bool, str]:
@@ -69,30 +91,6 @@ def test(*, kills: bool) -> tuple[bool, str]:
     lines = output.strip().splitlines()
     shown = lines[-1:] if code == 0 else lines[-40:]
     return code == 0, "```\n" + "\n".join(shown) + "\n```"
-
-
-def compare_weights() -> tuple[bool, str]:
-    """Return whether each precision gives the same weights for all worker counts, and a Markdown table of hashes."""
-    rows = [f"| workers: | {' | '.join(map(str, WORKERS))} | |", "|---" * 5 + "|"]
-    all_equal = True
-    for precision in PRECISIONS:
-        found = [weights(precision, count) for count in WORKERS]
-        equal = len({*found}) == 1 and found[0] != "failed"
-        all_equal = all_equal and equal
-        rows.append(f"| {precision} | {' | '.join(found)} | {'equal' if equal else '**not equal**'} |")
-    return all_equal, "\n".join(rows)
-
-
-def weights(precision: str, workers: int) -> str:
-    """Run one job and return the first 12 characters of its weights hash, or "failed"."""
-    print(f"{precision}, {workers} workers", file=sys.stderr)
-    with tempfile.TemporaryDirectory() as name:
-        with LiveJob(Path(name), SCRIPT, workers=workers, shards=4, env={"PRECISION": precision}) as job:
-            ended = job.finish(HANG_S)
-    if ended.code != 0 or ended.summary is None:
-        print(ended.output[-4000:], file=sys.stderr)
-        return "failed"
-    return str(ended.summary["weights_sha256"])[:12]
 
 
 def speeds() -> str:
