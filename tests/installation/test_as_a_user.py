@@ -187,3 +187,24 @@ def test_the_quick_starts_install_line_works_from_nothing_and_can_be_reproduced(
     first.type(command(INSTALLATION, "pip freeze"), cwd=tmp_path)
     second.type(command(INSTALLATION, "pip install --no-cache-dir"), cwd=tmp_path)
     assert second.packages() == first.packages()
+
+
+@pytest.mark.thorough
+def test_the_self_test_passes_as_in_the_notebook_and_on_a_simulated_device(repository, build_tools, tmp_path):
+    environment = Environment(tmp_path / "venv", repository)
+    environment.reuse_third_party_packages(build_tools)
+    cells = json.loads((TREE / "docs/gpu-test.ipynb").read_text())["cells"]
+    *installs, train, show = (line[1:] for cell in cells if cell["cell_type"] == "code" for line in cell["source"])
+    for line in installs:
+        environment.type(line)
+    shutil.rmtree(repository)
+    (home := tmp_path / "home").mkdir()
+    environment.env = {name: value for name, value in environment.env.items() if not name.startswith(("ORCH", "XDG"))}
+    environment.env["HOME"] = str(home)
+    print(environment.type(train, cwd=home))
+    assert ": 6 passed, 1 measured." in environment.type(show, cwd=home)
+    assert os.listdir(home) == ["orch-doctor.md"]
+
+    (home / "with_device.py").write_text("from orch_testing import fake_device\nfake_device.install(noisy=True)\n")
+    print(environment.type(f"ACCELERATE_TORCH_DEVICE=fake:0 {train} --import with_device", cwd=home))
+    assert "on one fake device: 5 passed, 1 measured, 1 skipped." in environment.type(show, cwd=home)
