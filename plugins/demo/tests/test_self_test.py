@@ -181,6 +181,7 @@ def test_mixed_precision_passes_on_three_devices_whose_speed_is_measured(doctor)
 
 
 @pytest.mark.live
+@pytest.mark.cold  # a template has already chosen its temporary folder
 @pytest.mark.thorough
 def test_sigterm_leaves_only_a_report_of_what_is_not_finished(tmp_path):
     (temporary := tmp_path / "tmp").mkdir()
