@@ -4,6 +4,7 @@ PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again, and ha
 """
 
 import copy
+import gc
 import itertools
 
 import pytest
@@ -444,3 +445,24 @@ def test_a_backward_pass_in_a_compiled_function_does_not_have_orch_traced(alone)
     assert [code.co_name for code in traced if code is not None and "/orch_core/" in code.co_filename] == []
     assert compiled_passes == 2 * STEPS // EPOCHS
     assert torch.equal(weight, train(alone(shards=2), compile=False)[0])
+
+
+def test_a_break_out_of_enumerate_ends_the_loop_without_the_garbage_collector():
+    def script(run, happened):
+        model = initial(nn.Linear(3, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        run.prepare(model, optimizer)
+        for _ in run.epochs(2):
+            for number, (x, y) in enumerate(run.loader(data(), BATCH)):
+                optimizer.zero_grad()
+                F.mse_loss(model(x), y).backward()
+                optimizer.step()
+                if number == 1:
+                    break
+
+    gc.disable()
+    try:
+        done, _ = threaded_job.alone(script=script)
+    finally:
+        gc.enable()
+    assert done.steps == 4

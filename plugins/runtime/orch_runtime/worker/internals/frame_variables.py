@@ -152,8 +152,9 @@ def readers(iterator: object) -> Iterator[object]:
     found: object | None = iterator
     while found is not None:
         holders = gc.get_referrers(found)
-        holders += [holder for one in holders if type(one) is tuple for holder in gc.get_referrers(one)]  # as in zip
-        found = next((holder for holder in holders if type(holder) in _WITHOUT_FRAMES), None)
+        # `zip` holds a tuple. So does `holders`, which must not get itself: a cycle would outlive the script's `break`.
+        of_tuples = [holder for one in holders if type(one) is tuple for holder in gc.get_referrers(one)]
+        found = next((holder for holder in (*holders, *of_tuples) if type(holder) in _WITHOUT_FRAMES), None)
         if found is not None:
             yield found
 
