@@ -30,6 +30,7 @@ FEWEST_BUCKETS = 8
 SMALLEST_BYTES = 4 << 20  # unless that makes them smaller than this
 NARROW = (torch.bfloat16, torch.float16)
 CPU = torch.device("cpu")
+COUNTS_USERS = hasattr(torch._C, "_storage_Use_Count")  # the build of PyTorch 2.4 for CPUs does not
 _KIND = attrgetter("dtype", "device")
 _DIGITS = bytes.maketrans(b"\0\1", b"01")
 
@@ -268,7 +269,7 @@ class Layout:
         """
         pieces, dtype = [], bucket.narrow or bucket.dtype
         for slot in bucket.slots:
-            ours = references(grads, slot.position) == usual_references()  # before a local variable adds a reference
+            ours = COUNTS_USERS and references(grads, slot.position) == usual_references()  # before `grad` refers to it
             grad = grads[slot.position]
             if grad is None:
                 pieces.append(torch.zeros(slot.size, dtype=dtype))
