@@ -127,6 +127,16 @@ def test_a_job_fails_with_fewer_devices_than_it_needs(tmp_path):
     assert "devices for only 1 of --min-workers 2 are left" in ended.summary["failure"]["message"]
 
 
+def test_an_old_driver_is_named_with_the_command_for_a_fitting_pytorch(tmp_path):
+    scene = Scene(tmp_path, devices=1, workers=1)
+    scene.host.fail(0, "The NVIDIA driver on your system is too old (found version 12040). Please update it.")
+    with scene.job as job:
+        ended = job.finish()
+    assert ended.code == 1
+    assert "the driver is too old for this PyTorch: it supports CUDA 12.4" in ended.output
+    assert "torch --index-url https://download.pytorch.org/whl/cu126" in ended.output
+
+
 @thorough
 def test_a_script_on_the_cpu_keeps_the_worker_of_a_broken_device(tmp_path):
     scene = Scene(tmp_path, devices=2, workers=2, ON_CPU="1")

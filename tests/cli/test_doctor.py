@@ -32,9 +32,10 @@ def findings(output):
 
 @pytest.mark.slow
 def test_each_device_is_judged_by_itself_and_nothing_is_left_running(orch, tmp_path, monkeypatch):
-    host = FakeHost.create(tmp_path / "devices", 4)
+    host = FakeHost.create(tmp_path / "devices", 5)
     host.fail(1, "CUDA error: uncorrectable ECC error encountered\nCUDA kernel errors might be reported later")
     host.hang(2)
+    host.fail(4, "The NVIDIA driver on your system is too old (found version 11080).")
     (tmp_path / "with_fake.py").write_text(WITH_FAKE)
     (tmp_path / "json.py").write_text("raise ImportError('this is a file of the user')")
     monkeypatch.chdir(tmp_path)
@@ -47,6 +48,8 @@ def test_each_device_is_judged_by_itself_and_nothing_is_left_running(orch, tmp_p
     assert [found[f"device {number}"]["level"] for number in range(4)] == ["ok", "problem", "problem", "ok"]
     assert found["device 1"]["text"] == "CUDA error: uncorrectable ECC error encountered"
     assert "has not ended within 10 s" in found["device 2"]["text"]
+    assert found["device 4"]["text"] == "the driver is too old for this PyTorch: it supports CUDA 11.8"
+    assert found["device 4"]["remedy"].endswith("torch --index-url https://download.pytorch.org/whl/cu118")
     assert found["transport"]["facts"]["transport"] != "links"
     assert all(one["remedy"] for one in found.values() if one["level"] != "ok")
     wait_until(

@@ -26,7 +26,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, HostDevices, too_few_devices
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.local import local_ranks
+from orch_runtime.local import local_ranks, old_driver
 from orch_runtime.worker import accelerator, device_check, device_errors, device_selection, script_errors
 
 CPU = torch.device("cpu")
@@ -59,6 +59,16 @@ class DeviceGuard:
         """The index that `device` has, or None if the host has no accelerators. Unlike that, it starts no driver."""
         devices = self._report.devices
         return None if not devices else 0 if self._is_hidden else self._slot % len(devices)
+
+    @property
+    def host_devices(self) -> tuple[Device, ...]:
+        """The accelerators that the job may use on this host."""
+        self.select(forks=False)
+        return self._report.devices
+
+    @property
+    def own_device(self) -> Device | None:
+        return devices[self._slot % len(devices)] if (devices := self.host_devices) else None
 
     def select(self, *, forks: bool = True) -> None:
         """Select this worker's device and hide the others, if the backend is known by now.
@@ -97,8 +107,12 @@ class DeviceGuard:
             raise ConfigurationError(too_few_devices(len(self._brief.siblings) + 1, count))
         self._is_checked = True
         self._fault = self._ask()
-        if self._fault == MISSING and not self._brief.trains_on_cpu:  # the script may have fallen back to the CPU
+        if self._brief.trains_on_cpu:  # otherwise the script may have fallen back to the CPU
+            return
+        if self._fault == MISSING:
             self._exit(DeviceState.UNFIT if self._is_identified() else DeviceState.FAILED, MISSING)
+        if self._fault.startswith(old_driver.TOO_OLD):
+            self._exit(DeviceState.UNFIT, self._fault)
 
     def claim(self) -> torch.device:
         """Return the device for the script's use, or exit if it has failed its check."""
@@ -182,10 +196,13 @@ class DeviceGuard:
         if not devices:
             return ""
         index = self._slot % len(devices)
-        if device.type == "cpu" or device.index != (0 if self._is_hidden else index):
+        if device.type == "cpu":  # PyTorch says why only when the device is used
+            return _old_driver(device_check.check(torch.device(devices[index].kind))) or MISSING
+        if device.index != (0 if self._is_hidden else index):
             return MISSING
         found = device_selection.uuid(device.type, device.index)
-        return MISSING if found and devices[index].uuid not in ("", found) else device_check.check(device)
+        fault = MISSING if found and devices[index].uuid not in ("", found) else device_check.check(device)
+        return _old_driver(fault) or fault
 
     def _is_identified(self) -> bool:
         """Return whether a new worker would select the same device. If not, only its index may have shifted."""
@@ -216,3 +233,7 @@ class DeviceGuard:
         print(f"orch: {what} of this worker has failed, so the worker ends: {why}", file=sys.stderr, flush=True)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         os.abort()
+
+
+def _old_driver(fault: str) -> str:
+    return "; ".join(old_driver.explain(fault) or ())

@@ -14,6 +14,7 @@ from typing import IO, Any
 
 from orch_runtime.cli.doctor.finding import Finding, Level, size
 from orch_runtime.frontend.options import run_checks
+from orch_runtime.local import old_driver
 
 IMPORT_S = 120.0  # PyTorch may be on a slow network file system
 RESET = "reset it (nvidia-smi --gpu-reset) or reboot, and read the kernel's messages: dmesg | grep -i xid"
@@ -64,6 +65,8 @@ def _device(name: str, report: Report | None, timeout_s: float) -> Finding:
     if report is None:
         problem = f"its check has crashed, or has not ended within {timeout_s:g} s"
         report = {"name": name, "uuid": "", "model": None, "memory_bytes": None, "problem": problem}
+    if explained := old_driver.explain(report["problem"]):
+        return Finding(f"device {name}", explained[0], Level.PROBLEM, explained[1], report)
     if report["problem"]:
         remedy = f"{RESET}; until then jobs train without it"
         return Finding(f"device {name}", report["problem"], Level.PROBLEM, remedy, report)
