@@ -12,6 +12,7 @@ TOOLS   := $(VENV)/tools
 TRACKERS := $(VENV)/trackers
 STAMP   := $(VENV)/.installed
 COMPILED := $(VENV)/.compiled
+PROTOC  := $(VENV)/.protoc
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
 DEFAULT := . plugins/runtime plugins/adapters plugins/streams plugins/testing plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/guard plugins/jobs plugins/replay plugins/sync_allreduce plugins/torchrun
@@ -19,7 +20,8 @@ WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
 CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples sharded) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
 # Python compiles what it imports, which is a small part of what pip would compile.
-INSTALL := $(PIP) install --quiet --no-compile --constraint constraints.txt
+DOWNLOAD := $(PIP) install --no-compile --constraint constraints.txt
+INSTALL := $(DOWNLOAD) --quiet
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 
 EXAMPLE ?= digits
@@ -27,6 +29,7 @@ WORKERS ?= 3
 SEEDS   ?= 10000
 SITE    ?= build/docs
 ARGS    ?=
+TORCH   ?=
 
 PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH:$(CURDIR)/$(BIN)" $(PY) -m pytest
 # More processes than cores, because many tests wait.
@@ -52,7 +55,7 @@ unexport PYTHONDONTWRITEBYTECODE
 ##@ Use orch
 
 # 30 epochs take about 15 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
-run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard
+run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard, TORCH=cpu saves a download
 	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
 		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 30) $(ARGS)
 
@@ -91,7 +94,7 @@ coverage: $(COMPILED) ## Run the quick tests, and write their coverage to build/
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.
-check: $(STAMP) $(BIN)/deno ## Lint, format, types, import rules, dependencies, generated code
+check: $(STAMP) $(BIN)/deno $(PROTOC) ## Lint, format, types, import rules, dependencies, generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	DENO_NO_UPDATE_CHECK=1 $(BIN)/deno lint --rules-include=eqeqeq,no-eval plugins/dashboard_panel/orch_dashboard_panel
@@ -117,7 +120,7 @@ format: $(STAMP) ## Format the code and sort the imports
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-protos: $(STAMP) ## Generate the gRPC stubs from protos/
+protos: $(PROTOC) ## Generate the gRPC stubs from protos/
 	@$(call generate,plugins/runtime)
 
 pictures: $(STAMP) ## Take the manual's pictures of the dashboard anew (needs Chromium)
@@ -151,7 +154,10 @@ campaign-autosave: $(COMPILED) daemons ## Run 20 jobs of orch torchrun --autosav
 soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
 	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
 
-##@ Other versions of what orch depends on (test-all runs these, too)
+##@ Other versions of what orch depends on (test-all runs the compat-* targets, too)
+
+compat: $(STAMP) ## Kill and resume jobs with other versions of Python and the libraries (ARGS="torch python-3.14" for some)
+	OMP_NUM_THREADS=1 $(PY) -m tests.compat $(ARGS)
 
 # torch of that age comes with 2 GB for GPUs unless pip knows an index with builds for CPUs. BUT=torch takes today's.
 compat-oldest-dependencies: $(STAMP) ## Install the oldest versions that orch allows, and train with them
@@ -166,19 +172,15 @@ compat-oldest-dependencies: $(STAMP) ## Install the oldest versions that orch al
 		cd $$scratch && \
 		venv/bin/orch run --workers 2 --dashboard --dashboard-port 0 $(CURDIR)/examples/digits/train.py
 
-# Beside what is in .venv, which has the newest one, with what else it cannot use from there.
-OLD_TRANSFORMERS := transformers==5.4.0 accelerate==1.12.0 tokenizers==0.22.2 huggingface_hub==1.33.0 kernels==0.12.3 \
-	httpx==0.28.1 httpcore==1.0.9 h11==0.16.0
-compat-oldest-transformers: $(STAMP) ## Test the adapter for transformers with the oldest version that it allows
-	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
-		$(PIP) install --quiet --no-deps --target $$scratch $(OLD_TRANSFORMERS) && \
-		TRANSFORMERS=$$scratch $(PYTEST) --tier quick --tier system plugins/integration_transformers/tests/test_jobs.py \
-			plugins/integration_transformers/tests/test_loops.py $(ARGS)
+# Runs a cell's packages in place of those in .venv, with an adapter's own tests: CELL,VARIABLE,TESTS.
+with_cell = scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && $(PY) -m tests.compat --overlay $$scratch $(1) && \
+	$(2)=$$scratch/overlay $(PYTEST) --tier quick --tier system $(3) $(ARGS)
 
-compat-oldest-lightning: $(STAMP) ## Test the adapter for Lightning with the oldest version that it allows
-	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
-		$(PIP) install --quiet --no-deps --target $$scratch lightning==2.4.0 && \
-		LIGHTNING=$$scratch $(PYTEST) --tier quick --tier system plugins/integration_lightning/tests $(ARGS)
+compat-oldest-transformers: $(STAMP) ## Run the tests of the adapter for transformers with the oldest tested version
+	@$(call with_cell,transformers-oldest,TRANSFORMERS,$(addprefix plugins/integration_transformers/tests/,test_jobs.py test_loops.py))
+
+compat-oldest-lightning: $(STAMP) ## Run the tests of the adapter for Lightning with the oldest tested version
+	@$(call with_cell,lightning-oldest,LIGHTNING,plugins/integration_lightning/tests)
 
 compat-torch-upgrades: $(STAMP) ## Write checkpoints with older versions of torch (5 GB each), and resume them with newer ones
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
@@ -186,13 +188,6 @@ compat-torch-upgrades: $(STAMP) ## Write checkpoints with older versions of torc
 			$(PY) -m build --wheel --no-isolation --outdir $$scratch $$dist >/dev/null || exit 1; \
 		done && \
 		$(PY) .ci/upgrades.py $(ARGS) $$scratch/*.whl
-
-compat-pythons: $(STAMP) ## Train under conda-forge's and uv's builds of Python
-	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
-		for dist in $(DEFAULT); do \
-			$(PY) -m build --wheel --no-isolation --outdir $$scratch $$dist >/dev/null || exit 1; \
-		done && \
-		$(PY) .ci/pythons.py $$scratch/*.whl
 
 ##@ Measure
 
@@ -251,14 +246,12 @@ conda = if ! test -d $(1) && command -v micromamba >/dev/null; then \
 		{ rm -rf $(1); echo "$(2) could not be installed: tests that need it are skipped"; }; \
 	fi
 
-# grpcio-tools 1.66.2 writes stubs that work with protobuf 5.27 to 7 and with grpcio from 1.66; newer ones ask for more.
 generate = $(PY) -m grpc_tools.protoc -I protos --python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$$(find protos -name '*.proto')
 
 # The pip that comes with Python 3.11 spends most of an installation on reading the index's lists of files.
 $(MADE):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "orch needs Python 3.11 or newer: make PYTHON=/path/to/python3.11"; exit 1; }
+	@$(PYTHON) .ci/first_install.py --check
 	@$(HAS_PIP) || $(PYTHON) -c 'import ensurepip' 2>/dev/null || \
 		if command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ]; then \
 			apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq python3-venv; \
@@ -274,9 +267,9 @@ $(MADE):
 # While pip installs the rest, another core compiles what a worker imports; nothing depends on its success.
 # All editables at once without isolation: 3 s instead of 18 s.
 $(RUNS): constraints.txt orch_core/version.py .ci/requirements.py $(addsuffix /pyproject.toml,$(DEFAULT)) | $(MADE)
-	@echo "installing PyTorch, orch and what the examples need into $(VENV): about a minute, once"
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
-	$(INSTALL) torch numpy
+	@index=$$($(PY) .ci/first_install.py $(TORCH)) && $(DOWNLOAD) $$index torch numpy
+	@echo "installing orch and what the examples need"
 	@$(PY) -c 'import torch; torch.optim.SGD([torch.zeros(1)])' >/dev/null 2>&1 & \
 		$(INSTALL) --requirement $(VENV)/.requirements hatchling editables && \
 		$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(DEFAULT)) && \
@@ -299,9 +292,16 @@ $(BUILDS): constraints.txt .ci/requirements.py $(addsuffix /pyproject.toml,$(DIS
 
 # Everything else: tools, and what the other plugins need.
 $(STAMP): $(RUNS) $(addsuffix /pyproject.toml,$(PLUGINS))
+	@echo "installing the other plugins and the development tools: about 0.5 GB from PyPI, once"
 	@$(PY) .ci/requirements.py $(addsuffix /pyproject.toml,$(DISTS)) > $(VENV)/.requirements
 	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(filter-out $(DEFAULT),$(DISTS)))
+	@touch $@
+
+# This version writes stubs that work with protobuf 5.27 to 7 and with grpcio from 1.66; newer ones ask for more.
+# No test needs it, and for Python 3.14 pip must compile it.
+$(PROTOC): $(STAMP)
+	$(INSTALL) grpcio-tools==1.66.2
 	@touch $@
 
 # The linter for JavaScript, which no test needs.

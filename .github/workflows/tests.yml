@@ -27,6 +27,7 @@ jobs:
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
       - run: bash .ci/run
       - if: always()
         uses: actions/upload-artifact@v4
@@ -60,3 +61,20 @@ jobs:
         with:
           name: results-${{ matrix.part }}
           path: build/*.jsonl
+
+  compat:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    container:
+      image: python:3.11-bookworm
+      options: --init --shm-size 2g
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: make compat
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: compat
+          path: build/compat.json

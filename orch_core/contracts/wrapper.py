@@ -11,9 +11,10 @@ class Wrapper:
     Attributes:
         words: The command line, without the script's own arguments.
         environment: The environment variables that the command sets for the script.
-        processes: The total number of processes on all hosts, or 0 if the user has not given a number.
+        processes: The total number of processes on all hosts, or 0 for a single one that the user has not named.
         hosts: The number of hosts.
         threads: The number of torch threads in each process.
+        uses_all_devices: Whether the command starts one process for each GPU. `processes` then counts this host's.
     """
 
     words: tuple[str, ...]
@@ -21,6 +22,7 @@ class Wrapper:
     processes: int = 0
     hosts: int = 1
     threads: int = 1
+    uses_all_devices: bool = False
 
 
 @dataclass(frozen=True, slots=True)

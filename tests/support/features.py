@@ -44,6 +44,7 @@ PROMISES = (
     "continued loggers",
     "failed set-ups",
     "several devices",
+    "other versions",
 )
 CORE_COMMANDS = ("orch plugins",)
 MAY_BE_THOROUGH = ("launch_kubernetes", "launch_ray")  # CI does not install their engines

@@ -32,6 +32,7 @@ from orch_adapters.main_worker.sites import is_output
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
+from orch_adapters.process_count import gpus_of_script
 from orch_adapters.rank_state import RankObjects, RankState
 from orch_adapters.script_state import EarlierState, EarlierVariables, fingerprints, listed
 from orch_adapters.script_variables import count_as_script, is_own, is_own_module, scopes_of, script_frames
@@ -81,6 +82,7 @@ __all__ = [
     "decide",
     "fingerprints",
     "from_main",
+    "gpus_of_script",
     "idle_iterators",
     "install_setup",
     "is_behind_own_test",

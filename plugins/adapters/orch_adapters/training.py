@@ -33,6 +33,7 @@ from orch_adapters.merge_rules import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_adapters.micro_batches import IndexedMicroBatches, StreamMicroBatches, make_loader
 from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens, declared_rules, in_sequence, joined, summed
+from orch_adapters.process_count import check_shards, of_command
 from orch_adapters.script_state import ScriptState, listed
 from orch_adapters.script_variables import Path, ScriptObjects, Table, is_own, scopes_of
 from orch_adapters.shared_trial import SharedTrial
@@ -59,6 +60,7 @@ def start() -> Run:
             "the loop by hand and shard the model over run.mesh()"
         )
     session.begin()
+    of_command(session)  # decided now, while the script's own thread is in its set-up
     return current()
 
 
@@ -69,8 +71,8 @@ def say(run: Run, text: str) -> None:
 
 
 def ranks_of(run: Run) -> int:
-    """Return the number of torchrun's processes that ``--per-worker-batches`` stands for, or 0 without that option."""
-    return adapter_session(run).spec.per_worker_batches
+    """Return the number of torchrun's processes whose batches a step has, or 0 if the workers share one batch."""
+    return of_command(adapter_session(run))
 
 
 class Training:
@@ -226,6 +228,7 @@ class Training:
         self._loader, self._graphs = loader, set()
         self._opened += 1
         check_splits()
+        check_shards(self.session, self.run.shards, is_stream=isinstance(loader, StreamMicroBatches))
         if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
             # The others wait, and know no step's duration yet.
             self.session.report_activity("trial: an undivided step", in_trial=True)

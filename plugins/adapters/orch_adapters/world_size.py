@@ -20,6 +20,7 @@ import torch
 
 from orch_adapters.job_setup.decisions import is_from_earlier_release
 from orch_adapters.main_worker import sites
+from orch_adapters.process_count import of_command
 from orch_adapters.script_variables import is_own_module
 from orch_adapters.variable_liveness import parsed
 from orch_core.contracts.errors import NeedsTorchrun
@@ -110,7 +111,7 @@ def _computation_with_rank(path: str, modules: int) -> str:
 
 
 def _ranks() -> int:
-    return adapter_session().spec.per_worker_batches
+    return of_command(adapter_session())
 
 
 @functools.cache

@@ -50,8 +50,9 @@ def orch_prepare_program(package: str) -> None:
 def adopt(framework: str) -> None:
     """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""
     import orch_adapters
-    from orch_integration_lightning import loggers, prediction_writers
+    from orch_integration_lightning import loggers, prediction_writers, version_checks
     from orch_integration_lightning.strategy import OnOrch, strategy_of
+    from orch_runtime.api.training import adapter_session, declare_processes
 
     module = importlib.import_module(framework)
     PATCH.set(module.utilities.rank_zero_only, "rank", int(os.environ.get("RANK", "0")))
@@ -65,13 +66,15 @@ def adopt(framework: str) -> None:
 
     @functools.wraps(plain_init)
     def make(self: Any, *args: Any, strategy: Any = "auto", plugins: Any = None, **options: Any) -> None:
-        unsupported_settings.note_devices(options, _count(options.get("devices", "auto")))
+        nodes = int(options.pop("num_nodes", 1))
+        devices = _count(options.pop("devices", "auto"), options.get("accelerator", "auto"), strategy) * nodes
+        declare_processes(devices)  # for the command in a refusal
+        adapter_session().warn_once(filter(None, [version_checks.check(framework)]))
         if not isinstance(strategy, OnOrch):
             unsupported_settings.check_strategy(strategy)
             parts = ("accelerator", "checkpoint_io", "precision_plugin")
             strategy = strategy_of(framework)(**{name: getattr(strategy, f"_{name}", None) for name in parts})
-        strategy.nodes = int(options.pop("num_nodes", 1))
-        strategy.devices = _count(options.pop("devices", "auto")) * strategy.nodes
+        strategy.nodes, strategy.devices = nodes, devices
         folders = SimpleNamespace(root=options.get("default_root_dir"))
         orch_adapters.settle(folders, "root")
         orch_adapters.claim_folder(folders.root)
@@ -107,9 +110,15 @@ def adopt(framework: str) -> None:
     orch_adapters.show_world_size(strategy, "world_size", lambda own: own.processes)
 
 
-def _count(devices: Any) -> int:
-    """Return the number of devices that a Trainer's `devices` argument names. "auto" and -1 count as one."""
-    if isinstance(devices, str) and devices not in ("auto", "-1"):
+def _count(devices: Any, accelerator: Any, strategy: Any) -> int:
+    """Return the number of devices on each node that a Trainer with these arguments would use."""
+    if devices in ("auto", "-1", -1):
+        from orch_adapters import gpus_of_script
+
+        is_gpu = accelerator in ("auto", "gpu", "cuda") or type(accelerator).__name__ == "CUDAAccelerator"
+        uses_all = is_gpu and not unsupported_settings.is_single_device(strategy)
+        return gpus_of_script(f"the Trainer has devices={devices!r}") if uses_all else 1
+    if isinstance(devices, str):
         devices = [part for part in devices.split(",") if part.strip()] if "," in devices else int(devices)
     if isinstance(devices, list | tuple):
         return max(1, len(devices))

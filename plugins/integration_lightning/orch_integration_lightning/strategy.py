@@ -195,7 +195,6 @@ class OnOrch:
 
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
-            unsupported_settings.check_version(importlib.import_module(self.framework.partition(".")[0]).__version__)
             unsupported_settings.check(trainer, self.lightning_module)
             self._replace(self.lightning_module, "_on_before_batch_transfer", self._before_transfer)
             self.training = Training(self.run, sys._getframe())

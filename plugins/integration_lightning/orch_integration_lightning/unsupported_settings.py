@@ -1,32 +1,23 @@
 """Checks that reject Trainer settings that orch does not support, before training starts."""
 
-from collections.abc import Iterator, Mapping
-from importlib.metadata import requires
+from collections.abc import Iterator
 from typing import Any
-
-from packaging.requirements import Requirement
 
 from orch_core.contracts.errors import NeedsTorchrun
 
-DIST = "orch-integration-lightning"
 REPLACED = ("auto", "orch", "single_device")  # and all kinds of ddp
 SEVERAL = ("BatchSizeFinder", "LearningRateFinder")  # also those of a Tuner
 SECOND_MODEL = ("StochasticWeightAveraging", "WeightAveraging", "EMAWeightAveraging")
 
 
-def note_devices(options: Mapping[str, Any], count: int) -> None:
-    """Give the command in a refusal the number of processes that a Trainer with `count` named devices demands."""
-    import torch
-
-    from orch_runtime.api.training import declare_processes
-
-    uses_all = options.get("devices", "auto") in ("auto", "-1", -1) and options.get("accelerator") != "cpu"
-    declare_processes(0 if uses_all and torch.cuda.device_count() else count * int(options.get("num_nodes", 1)))
+def is_single_device(strategy: Any) -> bool:
+    """Return whether `strategy` uses one device, however many there are."""
+    return _name(strategy).lower().replace("_", "").startswith("singledevice")
 
 
 def check_strategy(strategy: Any) -> None:
     """Raise NeedsTorchrun unless `strategy` is automatic, single-device, a kind of DDP, or orch's own."""
-    name = strategy if isinstance(strategy, str) else type(strategy).__name__
+    name = _name(strategy)
     plain = name.lower().removesuffix("strategy")
     if plain not in (*REPLACED, "singledevice") and not plain.startswith("ddp"):
         raise NeedsTorchrun(
@@ -41,16 +32,6 @@ def check_fabric(processes: int) -> None:
     """Raise NeedsTorchrun for a Fabric of several processes, in which the workers would wait for each other in vain."""
     if processes > 1:
         raise NeedsTorchrun("Fabric needs a process group, which `orch run` does not provide", processes)
-
-
-def check_version(version: str) -> None:
-    """Raise NeedsTorchrun for an untested Lightning version, since the Trainer's loops vary by version."""
-    tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "lightning")
-    if not tried.specifier.contains(version, prereleases=True):
-        raise NeedsTorchrun(
-            f"the Trainer of lightning {version} was not tried on orch: install lightning{tried.specifier}, or a "
-            f"{DIST} that knows it"
-        )
 
 
 def check(trainer: Any, module: Any) -> None:
@@ -92,3 +73,7 @@ def check_optimizers(optimizers: Any) -> None:
             "the Trainer cannot train on orch: LBFGS computes a batch's loss several times in a step; choose another "
             "optimizer"
         )
+
+
+def _name(strategy: Any) -> str:
+    return strategy if isinstance(strategy, str) else type(strategy).__name__

@@ -26,7 +26,7 @@ import orch_adapters
 from orch_adapters import Patch, adapter_session, is_own_module, say
 from orch_core import Run
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate
+from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate, version_checks
 from orch_integration_transformers.accelerate_loop_steps import LOADS, CustomLoops
 from orch_integration_transformers.per_worker_batches import CountsRanks
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
@@ -57,6 +57,7 @@ def adopt() -> None:
         run = orch_adapters.start()
         if adapter_session(run).is_in_setup:
             orch_adapters.count_as_script(sys._getframe(1))
+        adapter_session().warn_once(version_checks.for_accelerate())
         _plain_init(self, *args, **options)
         unsupported_accelerate.check_device(self.device, run.device)
         unsupported_accelerate.check_settings(self)

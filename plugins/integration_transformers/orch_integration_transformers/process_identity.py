@@ -12,11 +12,13 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import accelerate.state
 import accelerate.utils
 from accelerate.state import AcceleratorState, PartialState, do_nothing
+from accelerate.utils import parse_flag_from_env
 from torch import Tensor
 
-from orch_adapters import from_main, is_repeating, main_first, show_world_size, wait_for_main, watch
+from orch_adapters import adapter_session, from_main, is_repeating, main_first, show_world_size, wait_for_main, watch
 from orch_runtime.api.patches import Patch
 
 PATCH = Patch(
@@ -29,6 +31,7 @@ PATCH = Patch(
     off="--no-integrations",
 )
 HIDDEN = "LOCAL_RANK"
+AFFINITY = "ACCELERATE_CPU_AFFINITY"
 INDEX = "process_index"
 DECORATORS = ("on_main_process", "on_local_main_process", "on_last_process", "on_process", "on_local_process")
 
@@ -45,11 +48,13 @@ def stand_alone() -> None:
     @functools.wraps(plain)
     def make(self: Any, *args: Any, **options: Any) -> None:
         is_new, rank = not PartialState._shared_state, os.environ.pop(HIDDEN, None)
+        binds_cores, affinity = parse_flag_from_env(AFFINITY, default=False), os.environ.pop(AFFINITY, None)
         try:
             plain(self, *args, **options)
         finally:
-            if rank is not None:
-                os.environ[HIDDEN] = rank
+            os.environ.update({name: value for name, value in ((HIDDEN, rank), (AFFINITY, affinity)) if value})
+        if is_new and binds_cores:
+            _bind_to_device()
         if is_new:
             PartialState._shared_state.update(
                 process_index=int(os.environ.get("RANK", "0")), local_process_index=int(rank or "0")
@@ -70,6 +75,15 @@ def stand_alone() -> None:
     _replace("set_seed", _same_everywhere(accelerate.utils.set_seed))
     _replace("broadcast", _broadcast)
     _replace("broadcast_object_list", _broadcast_object_list)
+
+
+def _bind_to_device() -> None:
+    """Apply `enable_cpu_affinity` with the host's index of this worker's GPU, because NVML sees the hidden ones too."""
+    session = adapter_session()
+    if (device := session.own_device) is None or device.name.isdecimal():
+        accelerate.state.set_numa_affinity(0 if device is None else int(device.name))
+    else:
+        session.warn_once(["enable_cpu_affinity has no effect, because CUDA_VISIBLE_DEVICES has UUIDs and no indices"])
 
 
 def _replace(name: str, function: Callable[..., Any]) -> None:

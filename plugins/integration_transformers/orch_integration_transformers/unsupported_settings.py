@@ -1,25 +1,20 @@
 """Checks that reject Trainer settings that orch does not support, before training starts."""
 
 from collections.abc import Iterator
-from importlib.metadata import requires
 from typing import Any, NoReturn
 
-import transformers
-from packaging.requirements import Requirement
-
-from orch_adapters import ranks_of, say, start
+from orch_adapters import adapter_session, ranks_of, say, start
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
-from orch_integration_transformers import own_data
+from orch_integration_transformers import own_data, version_checks
 from orch_integration_transformers.unsupported_accelerate import ONE_HOST
 
-DIST = "orch-integration-transformers"
 ORDERS = ("random", "sequential", "group_by_length")
 BY_HAND = "or write the loop by hand and shard the model over run.mesh()"
 
 
 def check(trainer: Any, trial: Any) -> None:
-    """Raise ConfigurationError if orch does not support the transformers version or one of the Trainer's settings."""
-    check_version(transformers.__version__)
+    """Raise ConfigurationError if a library lacks something, or orch does not support one of the Trainer's settings."""
+    adapter_session().warn_once(version_checks.for_trainer())
     for why in _reasons_for_torchrun(trainer):
         raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}")
     for why in _reasons(trainer, trial):
@@ -34,19 +29,6 @@ def refuse_own_data(trainer: Any, evidence: str) -> NoReturn:
         f"the Trainer cannot train on orch: {type(trainer).__name__} makes its own data while it trains, because its "
         f"_prepare_inputs {evidence}"
     )
-
-
-def check_version(version: str) -> None:
-    """Raise ConfigurationError for an untested transformers version.
-
-    orch overrides Trainer methods that change between versions.
-    """
-    tried = next(one for one in map(Requirement, requires(DIST) or ()) if one.name == "transformers")
-    if not tried.specifier.contains(version, prereleases=True):
-        raise NeedsTorchrun(
-            f"the Trainer of transformers {version} was not tried on orch: install transformers{tried.specifier}, or a "
-            f"{DIST} that knows it"
-        )
 
 
 def _reasons_for_torchrun(trainer: Any) -> Iterator[str]:

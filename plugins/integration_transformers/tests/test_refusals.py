@@ -59,14 +59,6 @@ def test_what_works_under_torchrun_is_sent_there(made):
         unsupported_settings.check(made, None)
 
 
-def test_another_version_of_transformers_is_refused():
-    unsupported_settings.check_version("5.4.0")
-    unsupported_settings.check_version("5.27.9")
-    for version in ("4.57.6", "5.28.0"):
-        with pytest.raises(ConfigurationError, match=f"transformers {version} was not tried"):
-            unsupported_settings.check_version(version)
-
-
 def test_an_ordinary_trainer_is_not_refused():
     unsupported_settings.check(trainer(), None)
 

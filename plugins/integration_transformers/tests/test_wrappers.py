@@ -6,11 +6,13 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.frontend.options.wrapped_commands import with_processes
 from orch_testing.live import LiveJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -62,6 +64,28 @@ def test_each_setting_applies_or_is_named(flags, file, processes, precision, unu
     assert (found.wrapper.processes, found.wrapper.environment["ACCELERATE_MIXED_PRECISION"]) == (processes, precision)
     assert "".join(message.partition(": ")[2] for message in found.messages[1:]) == unused
     assert not {"PATH", "MASTER_PORT"} & {*found.wrapper.environment}
+
+
+@pytest.mark.parametrize(
+    ("command", "options", "is_resumed", "shards"),
+    [
+        ("accelerate launch train.py", {}, False, ((0, 8),)),
+        ("accelerate launch --multi_gpu --gpu_ids 0,1,2 train.py", {}, False, ((0, 3),)),
+        ("trl sft --model_name_or_path model --dataset_name data", {}, False, ((0, 8),)),
+        ("accelerate launch --cpu train.py", {}, False, None),
+        ("accelerate launch train.py", {}, True, None),
+        ("accelerate launch train.py", {"on": "slurm"}, False, None),
+    ],
+)
+def test_without_a_count_a_new_job_on_this_host_has_a_batch_for_each_gpu(
+    monkeypatch, command, options, is_resumed, shards
+):
+    gpus = SimpleNamespace(device_count=lambda: 8)
+    monkeypatch.setattr("accelerate.commands.launch.get_torch_accelerator_backend", lambda **_: ("cuda", gpus))
+    monkeypatch.setattr("torch.accelerator.device_count", gpus.device_count)
+    given = dict.fromkeys(("shards", "workers", "min_workers", "max_workers", "per_worker_batches")) | options
+    found = with_processes(given, unwrap(command).wrapper, is_resumed=is_resumed)
+    assert (found["shards"], bool(found["per_worker_batches"])) == (shards, bool(shards))
 
 
 @pytest.mark.parametrize("key", ["num_processes", "nproc_per_node"])

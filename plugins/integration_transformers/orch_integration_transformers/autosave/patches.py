@@ -14,7 +14,7 @@ PATCH = Patch(
     "accelerate.utils.FullyShardedDataParallelPlugin.{state_dict_type,state_dict_config,optim_state_dict_config}",
     "accelerate.utils.fsdp_utils._get_model_state_dict",
     "torch.distributed.checkpoint.default_planner.DefaultLoadPlanner.__init__",
-    "torch.save",
+    "torch.{save,load}",
     "torch.optim.Optimizer._process_value_according_to_param_policy",
     reason="Saves between two steps and loads that save exactly, only with --autosave and during train().",
 )

@@ -9,22 +9,18 @@ from fractions import Fraction
 from types import FrameType
 from typing import Any, NamedTuple
 
-import transformers
-from packaging.version import Version
 from transformers import Trainer
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import own_data
+from orch_integration_transformers import own_data, version_checks
 from orch_integration_transformers.autosave import own_checkpoints, resume_point
 from orch_integration_transformers.autosave.facts import Facts
 from orch_integration_transformers.autosave.loop import SavedLoop
 from orch_integration_transformers.autosave.patches import replaced
-from orch_integration_transformers.unsupported_settings import check_version
 from orch_runtime.api.patches import Patch
 from orch_torchrun.api import Autosave
 
 PATCH = Patch("transformers.Trainer.train", reason="Saves and resumes each training, only with --autosave.")
-OLDEST = Version("5.27")  # 5.4, for example, cannot load an optimizer's state on several CPU ranks
 
 
 def install(autosave: Autosave) -> None:
@@ -33,6 +29,12 @@ def install(autosave: Autosave) -> None:
 
     @functools.wraps(plain)
     def train(self: Any, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **options: Any) -> Any:
+        try:
+            warnings = version_checks.for_trainer()
+        except ConfigurationError as error:
+            autosave.refuse(f"{error}, or leave out --autosave")
+        for warning in warnings:
+            autosave.warn(warning.removeprefix("WARNING: "))
         for why in _objections(self, trial):
             autosave.refuse(f"{why}, or leave out --autosave")
         if autosave.votes.can_save():  # a callback trains another model, as a part of the outer step
@@ -133,12 +135,6 @@ def _needs_same_size(trainer: Any, facts: Facts | None) -> bool:
 
 
 def _objections(trainer: Any, trial: Any) -> Iterator[str]:
-    try:
-        check_version(transformers.__version__)
-    except ConfigurationError as error:
-        yield str(error)
-    if Version(transformers.__version__) < OLDEST:
-        yield f"the resume of transformers {transformers.__version__} is not tested; install {OLDEST}"
     if trainer.is_deepspeed_enabled:
         yield "DeepSpeed's checkpoints cannot be checked; use FSDP2"
     if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version != 2:

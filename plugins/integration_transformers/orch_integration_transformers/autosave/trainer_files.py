@@ -16,7 +16,7 @@ from transformers.trainer_utils import has_length
 
 from orch_adapters import RankObjects, RankState, checksum_share, scopes_of
 from orch_integration_transformers.autosave import fsdp_shards
-from orch_integration_transformers.autosave.patches import replaced
+from orch_integration_transformers.autosave.patches import replaced, wrapped
 from orch_torchrun.api import Autosave
 
 #: Attributes that the Trainer restores, or that hold no state. `_last_loaded_step` describes vLLM's process.
@@ -72,8 +72,15 @@ def write(trainer: Any, folder: Path) -> None:
 
 def load(trainer: Any, plain: Callable[..., None], checkpoint: str, *args: Any, **options: Any) -> None:
     """Call one of the Trainer's methods that load a checkpoint, so that it loads a save exactly."""
-    with fsdp_shards.loading(trainer, Path(checkpoint)), _uncast():
+    with fsdp_shards.loading(trainer, Path(checkpoint)), _uncast(), wrapped(torch, load=_load_without_cpu_index):
         plain(checkpoint, *args, **options)
+
+
+def _load_without_cpu_index(plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """Call `torch.load`, which rejects the device "cpu:0" that older Trainers give it on several CPU ranks."""
+    if str(options.get("map_location")).startswith("cpu:"):
+        options["map_location"] = "cpu"
+    return plain(*args, **options)
 
 
 def _uncast() -> contextlib.AbstractContextManager[None]:

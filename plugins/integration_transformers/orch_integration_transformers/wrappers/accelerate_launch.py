@@ -46,7 +46,13 @@ def unwrap(command: Sequence[str], args: Sequence[str]) -> Unwrapped:
     applied = (*APPLIED, *(prefix for feature in features for prefix in OF_TORCHRUN[feature]))
     given = changed(vars(typed), vars(parser.parse_args(["SCRIPT"]))) | _given_in(file)
     unused = {name for name in given if not name.startswith(applied)}
-    processes = merged.num_processes if file or typed.num_processes is not None else 0
+    processes, uses_all = merged.num_processes, not (file or merged.cpu) and typed.num_processes is None
+    if uses_all and merged.num_machines > 1:
+        raise ConfigurationError("with --num_machines, --num_processes determines the global batch: give that too")
+    if uses_all and merged.gpu_ids not in (None, "all"):
+        processes = min(processes, len(merged.gpu_ids.split(",")))
+    if processes == 1 and not file and typed.num_processes is None:
+        processes = 0
     if typed.num_processes is not None and processes < 1:
         raise ConfigurationError(f"--num_processes is {processes}: give 1 or more")
     is_single = file and file.distributed_type == "NO" and not (typed.num_processes or merged.multi_gpu or features)
@@ -63,7 +69,7 @@ def unwrap(command: Sequence[str], args: Sequence[str]) -> Unwrapped:
         typed.training_script,
         bool(typed.module),
         rest,
-        Wrapper(words, environment, processes, merged.num_machines or 1, threads or 1),
+        Wrapper(words, environment, processes, merged.num_machines or 1, threads or 1, uses_all),
         " and ".join(features),
         (summary, *without_effect(unused)),
     )

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import torch
 import yaml
 from accelerate.commands.config.config_args import default_config_file
 from torch.distributed import run as torchrun
@@ -77,8 +78,15 @@ def _of_torchrun(typed: Namespace, defaults: Namespace) -> Unwrapped:
     if fewest != hosts or not typed.nproc_per_node.isdigit():
         raise ConfigurationError("--nnodes and --nproc_per_node determine the global batch: give one number for each")
     unused = accelerate_launch.changed(vars(typed), vars(defaults)) - {"nnodes", "nproc_per_node"}
-    wrapper = Wrapper((), processes=hosts * int(typed.nproc_per_node), hosts=hosts)
+    given = int(typed.nproc_per_node)
+    processes = hosts * (given or _gpus())
+    wrapper = Wrapper((), processes=processes if given or processes > 1 else 0, hosts=hosts, uses_all_devices=not given)
     return Unwrapped(typed.training_script, wrapper=wrapper, messages=accelerate_launch.without_effect(unused))
+
+
+def _gpus() -> int:
+    """Return the number of processes that TRL starts on this host by default."""
+    return max(1, getattr(torch, "accelerator", torch.cuda).device_count())  # that module came with PyTorch 2.6
 
 
 def _without(words: Sequence[str], removed: Sequence[str]) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.cluster_state import MainDuties
+from orch_core.contracts.device_messages import Device
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.local import slurm_allocation, user_signals
 from orch_runtime.protocol.leader.decisions import REQUEUE
@@ -48,6 +49,7 @@ class AdapterSession:
         prepared: The objects that were given to ``run.prepare`` and ``run.keep``.
         decisions: The values on which the set-ups of all workers agree.
         outputs: The watch over the files that the script writes.
+        warn_once: Prints warnings about the environment, each once and only in the main worker.
         at_script_end: The functions to call if the script ends without an exception. An adapter may append to it.
         step_loop: The operations for a script whose loop counts steps instead of epochs.
     """
@@ -57,7 +59,7 @@ class AdapterSession:
         self.spec, self.folder, self.is_main = setting.spec, setting.folder, session.is_main
         self.started_at, self.generation = setting.started_at, setting.generation
         self.prepared, self.decisions, self.at_script_end = session.prepared, session.decisions, session.at_script_end
-        self.outputs = session.outputs
+        self.outputs, self.warn_once = session.outputs, session.warn_once
         self._session, self._steps = session, session.steps
         self._position, self._batch_loop = session.loops.position, session.loops.batch_loop
         self.step_loop = StepLoop(self._batch_loop, self.decisions)
@@ -210,6 +212,16 @@ class AdapterSession:
     def seed_generators(self, seed: int) -> None:
         """Seed the global random generators and ``run.generator``."""
         seed_all(seed, self._session.generator)
+
+    @property
+    def host_devices(self) -> tuple[Device, ...]:
+        """The accelerators of this host, of which the worker sees only its own. This starts no driver."""
+        return () if self._session.guard is None else self._session.guard.host_devices
+
+    @property
+    def own_device(self) -> Device | None:
+        """The worker's entry in `host_devices`, or None if the host has no accelerator."""
+        return None if self._session.guard is None else self._session.guard.own_device
 
     def requeue_at(self, number: signal.Signals) -> None:
         """Have the job requeue its own Slurm job at a signal, as the framework would, or say why it cannot."""

@@ -65,6 +65,10 @@ class Decisions:
         inherited = self._inherited["decisions"].get(name)
         return self._settle(name, value) if inherited is None else cast(T, json.loads(inherited))
 
+    def decide_at_first_start(self, name: str, value: T, earlier: T) -> T:
+        """Return a decision that every later run keeps. A job that has saved its state without one gets `earlier`."""
+        return self.decide(OF_STATE + name, earlier if self._inherited.get("is_resumed") else value)
+
     def decide_for_run(self, name: str, value: T) -> T:
         """Return the first value that any worker has proposed since the job was started or resumed."""
         self._bridge.job_runs()  # waits for the first cluster state
@@ -141,4 +145,5 @@ class Decisions:
                 self.record(name, True)
         new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(OF_STATE)}
         continues = manifest.get("args") == self._facts["args"] and not goes_back
-        return self._settle(FACT, before if continues else new | {"earlier_release": before["earlier_release"]})
+        inherited = before if continues else new | {"earlier_release": before["earlier_release"]}
+        return self._settle(FACT, inherited | {"is_resumed": True})

@@ -32,7 +32,7 @@ def note_init() -> None:
 
 
 def declare_processes(count: int) -> None:
-    """Record the number of processes that the script's framework demands under torchrun. 0: one per worker."""
+    """Record the number of processes that the script's framework demands under torchrun."""
     _script.processes = count
 
 
@@ -54,7 +54,6 @@ def way_out(error: BaseException, spec: JobSpec, *, is_distributed: bool) -> str
     """
     if _script.calls_init:
         return NO_COMMAND
-    is_distributed |= _script.processes == 0
     asked = (error.processes if isinstance(error, NeedsTorchrun) else 0) or _script.processes
     command = torchrun_hint.for_job(spec, asked or spec.per_worker_batches or (0 if is_distributed else 1))
     return f"To run the script unchanged: {command}"

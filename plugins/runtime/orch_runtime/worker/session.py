@@ -6,7 +6,7 @@ import io
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -35,6 +35,7 @@ from orch_runtime.worker.checkpoint.save_once import FileSaver
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.internals import version_checks
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
@@ -120,6 +121,7 @@ class Session:
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = self._has_main_duties = False
+        self._warned: set[str] = set()
         self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
@@ -150,6 +152,7 @@ class Session:
     def begin(self, *, seeds: bool = True) -> None:
         """Start the session, for ``orch.init()``. Framework adapters pass `seeds=False` to keep the script's seed."""
         if not self._begun:
+            self.warn_once(version_checks.admit_both())
             self._begun, self.uses_own_api = True, seeds
             self.outputs.may_be_adapted = not seeds
             source = _source()
@@ -164,6 +167,13 @@ class Session:
             if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
                 self._agreed_start = ranks.decided("orch.init()", self._read_start)
             self._bridge.tell(doing="building the model")
+
+    def warn_once(self, warnings: Iterable[str]) -> None:
+        """Print each of these warnings once, and only in the main worker, since the workers have equal libraries."""
+        for warning in warnings:
+            if warning not in self._warned and not (self.setting.place or self.setting.local_rank):
+                print(f"orch: {warning}", file=sys.stderr, flush=True)
+            self._warned.add(warning)
 
     def seed_all(self) -> None:
         """Seed all generators with the job's seed, as every worker does when it starts."""

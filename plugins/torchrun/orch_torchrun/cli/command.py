@@ -198,7 +198,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     if given["requeue"] and "SIGUSR" in settings.signals:
         refuse("--requeue handles SIGUSR1 and SIGUSR2 itself: leave them out of --signals-to-handle")
     found = _script(given["script"], module=given["module"], no_python=settings.no_python)
-    if found.wrapper is not None and found.wrapper.processes not in (0, workers):
+    if found.wrapper is not None and not found.wrapper.uses_all_devices and found.wrapper.processes not in (0, workers):
         hosts, count = found.wrapper.hosts, found.wrapper.processes
         refuse(
             f"the command's process count is {count}, not {workers}: change it, or give orch torchrun "

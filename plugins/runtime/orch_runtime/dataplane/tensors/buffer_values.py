@@ -13,7 +13,6 @@ from typing import Any, TypeAlias, overload
 import numpy as np
 import torch
 from torch import Tensor
-from torch._utils import _unflatten_dense_tensors
 
 from orch_runtime.dataplane.tensors import many_tensors
 
@@ -121,7 +120,7 @@ class BufferValues(Sequence[Tensor]):
             return [self[at] for at in range(self._count)[index]]
         if (index := range(self._count)[index]) not in self._tensors:
             for pack in self._plan.packs:
-                views = _unflatten_dense_tensors(self._flats[pack.positions], pack.likes)
+                views = torch._utils._unflatten_dense_tensors(self._flats[pack.positions], pack.likes)
                 self._tensors.update(zip(pack.positions, views, strict=True))
         return self._tensors[index]
 
@@ -157,7 +156,7 @@ class BufferValues(Sequence[Tensor]):
         if len(chosen) == len(positions) and (targets := self._views.of(pack, buffers)):
             torch._foreach_copy_(targets, many_tensors.split(flat, pack.sizes))
             return
-        views = _unflatten_dense_tensors(flat, pack.likes)
+        views = torch._utils._unflatten_dense_tensors(flat, pack.likes)
         if len(chosen) < len(positions):
             views, positions = [views[at] for at in chosen], tuple(positions[at] for at in chosen)
         with torch.no_grad():

@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors
 
 _untracked = torch._C._AutoDispatchBelowADInplaceOrView
 
@@ -18,7 +17,9 @@ def concatenated(tensors: Sequence[Any]) -> Tensor | None:
     """Return a flat copy of several dense tensors of one device, in their common dtype, or None for other values."""
     try:
         with _untracked():
-            return _flatten_dense_tensors(tensors) if len(tensors) > 1 else None  # it would not copy a single one
+            return (
+                torch._utils._flatten_dense_tensors(tensors) if len(tensors) > 1 else None
+            )  # it would not copy a single one
     except (RuntimeError, TypeError):
         return None
 

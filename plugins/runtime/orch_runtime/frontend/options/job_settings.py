@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunOptions:
     """Build `RunOptions` from the merged values, checking the options against each other and the plugins."""
-    given = slurm_options.with_workers(wrapped_commands.with_processes(values.by_key, split.wrapper))
+    counted = wrapped_commands.with_processes(values.by_key, split.wrapper, is_resumed=resumed is not None)
+    given = slurm_options.with_workers(counted)
     required_plugins.require(given)
     script = split.script or ""
     installed = plugins.installed()

@@ -14,7 +14,7 @@ import click
 from orch_core import plugins
 from orch_core.cli.help_groups import ALL
 from orch_core.contracts.errors import PluginError
-from orch_core.contracts.job import ClusterSpec, JobSpec
+from orch_core.contracts.job import ClusterSpec
 from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime import torchrun_hint
 from orch_runtime.frontend.options import option_table, required_plugins, resumed_job, wrapped_commands
@@ -102,7 +102,7 @@ class RunCommand(JobCommand):
             os.environ[VISIBLE_GPUS] = found.wrapper.environment[VISIBLE_GPUS]  # for the default number of workers
         options = self._merged(values, Split(split.own, script, found.module, found.args, found.wrapper))
         _check_command(found, options, is_local="on" in ctx.params and options.on is None)
-        return replace(options, messages=(*found.messages, *_wrapped_batches(options.asked), *options.messages))
+        return replace(options, messages=(*found.messages, *_wrapped_batches(options), *options.messages))
 
     def _merged(self, values: OptionValues, split: Split) -> RunOptions:
         from orch_runtime.frontend.options.option_sources import merge  # slow to import, and not needed for --help
@@ -157,12 +157,17 @@ def _check_command(found: Unwrapped, options: RunOptions, *, is_local: bool) -> 
         checks.refuse(f"`orch run` does not support {found.needs_torchrun} in a launch command: use `{command}`")
 
 
-def _wrapped_batches(spec: JobSpec) -> list[str]:
+def _wrapped_batches(options: RunOptions) -> list[str]:
     """Return a message about the global batch of a job with a wrapper."""
-    if spec.wrapper is None:
+    if (spec := options.asked).wrapper is None:
         return []
     if spec.per_worker_batches > 1:
-        return [f"the script trains as with {spec.per_worker_batches} processes, each with a whole batch"]
+        why = "; without a count, the command starts one for each GPU" * (
+            spec.wrapper.uses_all_devices and not spec.resume
+        )
+        return [f"the script trains as with {spec.per_worker_batches} processes, each with a whole batch{why}"]
+    if spec.wrapper.uses_all_devices and (spec.resume or options.on):
+        return []  # the workers know
     return ["the script trains as with one process, whose batch the workers share"]
 
 

@@ -45,13 +45,22 @@ def is_console_script(script: str) -> bool:
     return os.path.realpath(os.path.dirname(script)) == os.path.realpath(sysconfig.get_path("scripts"))
 
 
-def with_processes(given: Mapping[str, Any], wrapper: Wrapper | None) -> dict[str, Any]:
-    """Return the parameters of `orch run` with a whole batch, and by default a worker, for each wrapped process."""
+def with_processes(given: Mapping[str, Any], wrapper: Wrapper | None, *, is_resumed: bool) -> dict[str, Any]:
+    """Return the parameters of `orch run` with a whole batch, and by default a worker, for each wrapped process.
+
+    This host's GPUs count only for a new job that trains here. A resumed job has its count, and other hosts' workers
+    count their own GPUs.
+    """
     if wrapper is None or (count := wrapper.processes) < 2:
+        return {**given}
+    if wrapper.uses_all_devices and (is_resumed or given.get("on") or given["per_worker_batches"]):
         return {**given}
     shards = reshardings("the process count", str(count))
     if given["shards"] not in (None, shards):
-        refuse(f"the command asks for {count} processes, each of which becomes a shard: leave out --shards")
+        refuse(
+            f"the command asks for {count} processes, each of which becomes a shard: leave out --shards, or give the "
+            "command another process count"
+        )
     default = max(given["min_workers"] or 1, min(count, given["max_workers"] or MOST_WORKERS))
     workers = default if given["workers"] is None else given["workers"]
     return {**given, "per_worker_batches": True, "shards": shards, "workers": workers}
@@ -59,11 +68,12 @@ def with_processes(given: Mapping[str, Any], wrapper: Wrapper | None) -> dict[st
 
 def check_resumed(wrapper: Wrapper | None, given: Mapping[str, Any], batches: int) -> None:
     """Refuse a process count that differs from that of the resumed job, whose `per_worker_batches` is `batches`."""
-    count, before = 0 if wrapper is None else wrapper.processes, max(batches, 1)
+    count, before = 0 if wrapper is None or wrapper.uses_all_devices else wrapper.processes, max(batches, 1)
     if count not in (0, before) and (count > 1 or not given["per_worker_batches"]):
         refuse(
             f"the command's process count is {count}, but the job began with {before}, and its global batch cannot "
             f"change: set the count to {before}, and choose the number of workers with --workers"
+            + ("; if it began without a count, give none" if before == 1 else "")
         )
 
 

@@ -1,0 +1,59 @@
+"""The number of processes that a script would have without orch, each of which computes a whole batch in every step.
+
+If the user has given no number, launch commands and Lightning start one process for each GPU. The workers count those,
+unless `orch run` has done so on their host, because a submitting host may have none. They count once, at the job's
+first start, because a resume on other hardware must keep the global batch. Earlier jobs had the batch of one process.
+"""
+
+import functools
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.api.training import AdapterSession, adapter_session
+
+OF_COMMAND, OF_SCRIPT = "the launch command's processes", "the script's devices"
+
+
+@functools.cache
+def of_command(session: AdapterSession) -> int:
+    """Return the number of processes of the job's launch command or of ``--per-worker-batches``, or 0 for one."""
+    spec = session.spec
+    if spec.per_worker_batches or spec.wrapper is None:
+        return spec.per_worker_batches
+    present = max(1, len(session.host_devices)) * spec.wrapper.hosts if spec.wrapper.uses_all_devices else 1
+    count = _decided(session, OF_COMMAND, present, "the command gives no count")
+    if count > 1 and not spec.wrapper.uses_all_devices:
+        raise ConfigurationError(
+            f"the job began with the batches of {count} processes, one for each GPU, and its global batch cannot "
+            "change: leave the process count out of the command"
+        )
+    if 1 < count < spec.shards:
+        session.warn_once([f"at most {count} workers compute, and any further ones are idle spares"])
+    return count if count > 1 else 0
+
+
+def check_shards(session: AdapterSession, shards: int, *, is_stream: bool) -> None:
+    """Raise ConfigurationError unless each of the command's processes has a shard, and a stream has no other ones."""
+    if (count := of_command(session)) and (shards < count or (is_stream and shards != count)):
+        raise ConfigurationError(
+            f"the command has {count} processes, one for each GPU, and each needs a shard, but the job has {shards}: "
+            f"give --shards {count}"
+        )
+
+
+def gpus_of_script(why: str) -> int:
+    """Return the number of devices for a script that asks for all GPUs of its host. `why` names that setting."""
+    session = adapter_session()
+    gpus = sum(device.kind == "cuda" for device in session.host_devices)
+    return 1 if session.spec.per_worker_batches else _decided(session, OF_SCRIPT, max(1, gpus), why)
+
+
+def _decided(session: AdapterSession, name: str, present: int, why: str) -> int:
+    if session.is_forked:  # a helper process of the set-up cannot reach the leader
+        return present
+    count = session.decisions.decide_at_first_start(name, present, 1)
+    if count == present > 1:
+        session.warn_once([f"{why}, so each step has the batches of {count} processes, one for each GPU"])
+    elif count != present:
+        processes = "1 process" if count == 1 else f"{count} processes"
+        session.warn_once([f"{why}; each step keeps the batches of {processes}, with which the job began"])
+    return count

@@ -1,0 +1,125 @@
+"""The checks that transformers, Accelerate and TRL have the internals that this plugin relies on.
+
+The functions return warnings about untested versions, and raise NeedsTorchrun if something is missing. They import a
+library only if the script has done so.
+"""
+
+import inspect
+import sys
+from collections.abc import Iterator
+from typing import Any
+from unittest import mock
+
+from orch_core.contracts.errors import NeedsTorchrun
+from orch_runtime.api.versions import Needs, admit, missing, unused
+
+#: The Trainer's methods that orch overrides or calls, with the parameters that orch names.
+METHODS = {
+    "train": "resume_from_checkpoint trial",
+    "_run_epoch": "epoch steps_in_epoch num_update_steps_per_epoch resume_from_checkpoint epochs_trained "
+    "steps_trained_in_current_epoch",
+    "get_batch_samples": "epoch_iterator",
+    "training_step": "model inputs num_items_in_batch",
+    "prediction_step": "model inputs prediction_loss_only ignore_keys",
+    "_save_checkpoint": "model trial",
+}
+#: Those and further methods, each of which the Trainer itself must call.
+CALLED = (
+    "_run_epoch get_batch_samples training_step prediction_step _save_checkpoint get_train_dataloader _evaluate "
+    "get_total_train_batch_size floating_point_ops _track_num_input_tokens _finalize_training _get_num_items_in_batch "
+    "_prepare_inputs _init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _load_rng_state "
+    "_load_best_model _save"
+)
+ATTRIBUTES = "_tr_loss _total_loss_scalar _globalstep_last_logged _train_batch_size current_flos is_in_train"
+OF_ACCELERATE = (
+    "Accelerator._do_sync Accelerator.prepare_data_loader Accelerator.prepare_scheduler "
+    "state.PartialState._shared_state state.AcceleratorState._shared_state data_loader.BatchSamplerShard"
+)
+
+
+def for_trainer() -> list[str]:
+    """Check the libraries of a script that uses the Trainer."""
+    return [*_admit("transformers", TRAINER), *for_accelerate(), *_admit("trl", Needs(_trl_names))]
+
+
+def for_accelerate() -> list[str]:
+    """Check the libraries of a script with its own loop for Accelerate."""
+    return _admit("accelerate", ACCELERATE)
+
+
+def _admit(package: str, needs: Needs) -> list[str]:
+    module = sys.modules.get(package)
+    warning = module and admit(package, str(module.__version__), needs, NeedsTorchrun)
+    return [warning] if warning else []
+
+
+def _trainer_names() -> Iterator[str]:
+    from transformers import Trainer
+
+    if lacking := [*missing(Trainer, "Trainer", CALLED)]:
+        yield from lacking
+        return
+    for method, names in METHODS.items():
+        parameters = inspect.signature(getattr(Trainer, method)).parameters
+        if not any(one.kind is one.VAR_KEYWORD for one in parameters.values()):
+            yield from (f"the parameter {name} of Trainer.{method}" for name in names.split() if name not in parameters)
+    yield from unused(Trainer, f"{CALLED} {ATTRIBUTES}")
+
+
+def _trainer_behaviour() -> Iterator[str]:
+    """Run the Trainer's loop over an epoch on a stand-in, as orch does: with two steps of two micro-batches each."""
+    from transformers import Trainer, TrainerControl
+    from transformers.trainer_callback import CallbackHandler
+
+    calls, control, steps = list[str](), TrainerControl(), [[], ["c", "d"], ["a", "b"]]
+
+    def fetch(*_: object, **__: object) -> tuple[list[str], None]:
+        control.should_epoch_stop = len(steps) == 1
+        return steps.pop(), None
+
+    def train(_: object, inputs: str, *__: object, **___: object) -> Any:
+        calls.append(inputs)
+        return mock.MagicMock(device=trainer._tr_loss.device)
+
+    trainer = mock.MagicMock(control=control, get_batch_samples=fetch, training_step=train)
+    trainer._tr_loss.__iadd__.return_value = trainer._tr_loss
+    trainer.args = mock.MagicMock(gradient_accumulation_steps=2, logging_nan_inf_filter=False, max_grad_norm=0)
+    trainer.optimizer.step = lambda: calls.append("step")
+    events = [name for name in dir(CallbackHandler) if name.startswith("on_")]
+    trainer.callback_handler = mock.MagicMock(**{f"{name}.return_value": control for name in events})
+    given: dict[str, Any] = {name: mock.MagicMock() for name in inspect.signature(Trainer._run_epoch).parameters}
+    given |= {"self": trainer, "epoch": 0, "epochs_trained": 0, "steps_trained_in_current_epoch": 0}
+    given |= {"resume_from_checkpoint": None, "steps_in_epoch": sys.maxsize, "num_update_steps_per_epoch": sys.maxsize}
+    try:
+        Trainer._run_epoch(**given)
+    except Exception:  # noqa: BLE001 - a new version may need more of the stand-in, which proves nothing
+        return
+    if calls != ["a", "b", "step", "c", "d", "step"]:
+        yield "a Trainer._run_epoch that trains on each batch of get_batch_samples and then steps the optimizer once"
+
+
+def _accelerate_names() -> Iterator[str]:
+    import accelerate
+
+    yield from missing(accelerate, "accelerate", OF_ACCELERATE)
+    yield from unused(accelerate.Accelerator, "_do_sync _models _optimizers _schedulers _dataloaders _custom_objects")
+
+
+def _accelerate_behaviour() -> Iterator[str]:
+    from accelerate.data_loader import BatchSamplerShard
+    from torch.utils.data import BatchSampler
+
+    batches = BatchSampler(range(8), 2, drop_last=False)
+    if [[*BatchSamplerShard(batches, 2, rank)] for rank in range(2)] != [[[0, 1], [4, 5]], [[2, 3], [6, 7]]]:
+        yield "a BatchSamplerShard that deals whole batches to the processes in turn"
+
+
+def _trl_names() -> Iterator[str]:
+    """Look at the Trainers that the script has imported. orch merges their metrics and their count of tokens."""
+    for module, name in (("trl.trainer.sft_trainer", "SFTTrainer"), ("trl.trainer.dpo_trainer", "DPOTrainer")):
+        if (kind := getattr(sys.modules.get(module), name, None)) is not None:
+            yield from unused(kind, "_metrics _total_train_tokens")
+
+
+TRAINER = Needs(_trainer_names, _trainer_behaviour)
+ACCELERATE = Needs(_accelerate_names, _accelerate_behaviour)

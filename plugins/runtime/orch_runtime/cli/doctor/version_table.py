@@ -1,0 +1,34 @@
+"""The table of `orch doctor` that compares the installed libraries with the versions on which orch is tested."""
+
+import platform
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
+
+from orch_runtime.cli.doctor.finding import Finding, Level
+from orch_runtime.tested_versions import PACKAGES, TESTED, install_command, is_tested, tested_range
+
+
+def libraries() -> Iterator[Finding]:
+    """Yield a finding for each library of the table. Nothing is imported: a job checks the internals when it starts."""
+    for package in (*TESTED, *(name for name in PACKAGES if "-" in name)):
+        version, tested = _version(package), tested_range(package)
+        facts = {"library": package, "version": version, "tested": tested}
+        if version is None:
+            if package in TESTED:
+                yield Finding("versions", f"{package} is not installed (tested: {tested})", facts=facts)
+        elif is_tested(package, version):
+            yield Finding("versions", f"{package} {version} (tested: {tested})", facts=facts)
+        else:
+            remedy = f"try your script with `orch check`, or get a tested version: {install_command(package)}"
+            yield Finding(
+                "versions", f"{package} {version} is untested (tested: {tested})", Level.WARNING, remedy, facts
+            )
+
+
+def _version(package: str) -> str | None:
+    if package == "python":
+        return platform.python_version()
+    with suppress(metadata.PackageNotFoundError):
+        return metadata.version(package)
+    return None

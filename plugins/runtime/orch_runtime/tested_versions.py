@@ -1,0 +1,115 @@
+"""The versions of Python and of the libraries on which orch is tested, and the one policy for all other versions.
+
+orch relies on internals of these libraries, which seldom change. So a version's number decides only how closely orch
+looks, and never refuses a job:
+
+* Every version must have the names that orch uses.
+* An untested version must also pass short checks of their behaviour, and then trains with a warning.
+
+`make compat` tests both ends of each range, and docs/reference/versions.md has its results.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from inspect import unwrap
+from types import CodeType
+
+from orch_core.contracts.errors import ConfigurationError
+
+Release = tuple[int, int]  # the major and minor version
+
+#: The oldest and the newest tested release of each library. Later patch releases of those count as tested.
+TESTED: dict[str, tuple[Release, Release]] = {
+    "python": ((3, 11), (3, 14)),
+    "torch": ((2, 4), (2, 16)),
+    "transformers": ((5, 3), (5, 27)),
+    "accelerate": ((1, 11), (1, 16)),
+    "trl": ((1, 0), (1, 21)),
+    "lightning": ((2, 4), (2, 6)),
+}
+PACKAGES = {"pytorch_lightning": "lightning", "pytorch-lightning": "lightning"}  # other names of a library
+_VERSION = re.compile(r"(\d+)\.(\d+)(?:\.\d+)*(?:\.post\d+)?(?P<development>[^+]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Needs:
+    """What orch needs of one library. Both functions yield a phrase for each thing that the library lacks.
+
+    Attributes:
+        names: Looks for the names that orch uses. It runs at every start, so it must take only milliseconds.
+        behaviour: Tries whether they work as orch expects, without any effect on the script.
+    """
+
+    names: Callable[[], Iterable[str]] = tuple
+    behaviour: Callable[[], Iterable[str]] = tuple
+
+
+def is_tested(package: str, version: str) -> bool:
+    """Return whether `version` is a release in the tested range. A development build or a candidate is not."""
+    oldest, newest = TESTED[PACKAGES.get(package, package)]
+    found = _VERSION.match(version)
+    return found is not None and not found["development"] and oldest <= (int(found[1]), int(found[2])) <= newest
+
+
+def tested_range(package: str) -> str:
+    """Return the tested releases of a library in words, such as `5.3 to 5.27`."""
+    return " to ".join(f"{major}.{minor}" for major, minor in TESTED[PACKAGES.get(package, package)])
+
+
+def install_command(package: str) -> str:
+    """Return a shell command that installs a tested version."""
+    (major, minor), (last_major, last_minor) = TESTED[PACKAGES.get(package, package)]
+    if package == "python":
+        return f"uv venv --python {last_major}.{last_minor}"
+    return f'pip install "{package.replace("_", "-")}>={major}.{minor},<{last_major}.{last_minor + 1}"'
+
+
+def admit(package: str, version: str, needs: Needs, error: type[ConfigurationError] = ConfigurationError) -> str:
+    """Apply the policy to an imported library, and return the warning for an untested version, or else "".
+
+    Raises `error` if the library lacks something that orch needs.
+    """
+    tested = is_tested(package, version)
+    if lacking := [*needs.names()] or [*(() if tested else needs.behaviour())]:
+        raise error(
+            f"{package} {version} lacks what orch needs: {'; '.join(lacking)}. To get a tested version, run: "
+            f"{install_command(package)}"
+        )
+    if tested:
+        return ""
+    return (
+        f"WARNING: orch is tested with {package} {tested_range(package)}, not with {version}. That version has the "
+        "internals that orch needs, and `orch check` compares your script's results with those of plain Python"
+    )
+
+
+def missing(owner: object, label: str, names: str) -> Iterator[str]:
+    """Yield those of the space-separated, dotted `names` that `owner` lacks. `label` is the name of `owner`."""
+    for name in names.split():
+        found = owner
+        for part in name.split("."):
+            found = getattr(found, part, _ABSENT)
+        if found is _ABSENT:
+            yield f"{label}.{name}"
+
+
+def unused(kind: type, names: str) -> Iterator[str]:
+    """Yield those of the space-separated `names` that no method of a class uses, so that a patch would have no effect.
+
+    This also finds the attributes that only instances have.
+    """
+    members = (member for base in kind.__mro__[:-1] for member in vars(base).values())
+    functions = (unwrap(member.fget if isinstance(member, property) and member.fget else member) for member in members)
+    used = {name for function in functions for name in _names_in(getattr(function, "__code__", None))}
+    return (f"a use of {kind.__name__}.{name}" for name in names.split() if name not in used)
+
+
+def _names_in(code: object) -> Iterator[str]:
+    if isinstance(code, CodeType):
+        yield from code.co_names
+        for constant in code.co_consts:
+            yield from _names_in(constant)
+
+
+_ABSENT = object()
