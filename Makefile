@@ -55,7 +55,7 @@ unexport PYTHONDONTWRITEBYTECODE
 ##@ Use orch
 
 # 30 epochs take about 15 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
-run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard, TORCH=cpu saves a download
+run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, accumulate, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard, TORCH=cpu saves a download
 	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
 		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 30) $(ARGS)
 

@@ -42,6 +42,10 @@ class Check:
             result.error = error
             return result
         calm = self._run("two workers", workers=True)
+        mistakes = {name: message for trace in calm.traces.values() for name, message in trace.mistakes.items()}
+        if slow := mistakes.pop("EXCHANGES", ""):  # which gives the right result
+            result.advice.append(f"{slow[0].upper()}{slow[1:]}.")
+        result.findings += map(report.port_finding, mistakes.values())
         if error := _job_error(calm):
             result.error = error
             return result

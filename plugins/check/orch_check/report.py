@@ -12,7 +12,11 @@ from orch_check.compare_files import FILES
 from orch_check.trace_files import Trace
 
 PASSED, FINDINGS, NOT_CHECKED, SCRIPT_FAILS = 0, 1, 2, 3
-TITLES = {"kill": "a kill changes the result", "shards": "the result depends on the number of shards"}
+TITLES = {
+    "kill": "a kill changes the result",
+    "shards": "the result depends on the number of shards",
+    "port": "the script is not fully ported from DistributedDataParallel",
+}
 ACCEPT = "--accept-shard-dependence"
 HIDDEN = "the results of plain Python, because the accepted finding hides any other difference from them"
 NO_SAVE = (
@@ -34,7 +38,7 @@ WIDTH = 110
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    kind: Literal["kill", "shards"]
+    kind: Literal["kill", "shards", "port"]
     cause: str
     remedy: str
     differences: Sequence[Difference] = ()
@@ -150,6 +154,12 @@ def setup_finding(error: str, output: str) -> Finding:
     )
     remedy = "Let the code before training accept existing output folders, logs and checkpoints, as with exist_ok=True."
     return Finding("kill", cause, remedy, output=output)
+
+
+def port_finding(message: str) -> Finding:
+    """Return the finding for a worker's message about a mistake, whose first sentence is the cause."""
+    cause, _, remedy = message.partition(". ")
+    return Finding("port", f"{cause[0].upper()}{cause[1:]}.", f"{remedy}.")
 
 
 def file_finding(comparison: Comparison) -> Finding:

@@ -55,6 +55,7 @@ class Trace:
 
     steps: list[Step] = field(default_factory=list)
     facts: dict[str, int] = field(default_factory=dict)  # name -> steps completed when it was first observed
+    mistakes: dict[str, str] = field(default_factory=dict)  # the runtime's messages about a careless port, by name
     stopped_at: Position | None = None  # where the probe has stopped the script; None if it has not
 
 
@@ -93,5 +94,7 @@ def _add(trace: Trace, record: dict[str, Any]) -> None:
             trace.steps[-1].logged.update(values)
         case {"fact": name}:
             trace.facts.setdefault(name, len(trace.steps))
+        case {"mistake": name, "message": message}:
+            trace.mistakes[name] = message
         case {"stopped_at": [made, earlier]}:
             trace.stopped_at = made, earlier

@@ -165,3 +165,20 @@ def test_the_examples_pass(check, name, kinds):
     report = check(*[ACCEPT] * len(kinds), EXAMPLES / name / "train.py")
     notes = [note for note in report["not_compared"] if "tipped a ReLU" not in note]  # ties depend on the processor
     assert (*result(report), notes, report["steps"]) == (0, kinds, [], 10)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("mistake", "code", "text"),
+    [
+        ("cursor", 1, "the same gradient"),
+        ("seed", 1, "seeded PyTorch differently"),
+        pytest.param("exchanges", 0, "exchanges gradients several times", marks=pytest.mark.thorough),
+        pytest.param("none", 0, "", marks=pytest.mark.thorough),
+    ],
+)
+def test_the_mistakes_of_a_port_are_named(check, mistake, code, text):
+    report = check("--steps", "7", SCRIPTS / "port.py", mistake)
+    advice = [one for one in report["advice"] if "from-ddp.md" in one]
+    said = [*(one["cause"] for one in report["findings"] if one["kind"] == "port"), *advice]
+    assert (report["exit_code"], [text in one for one in said]) == (code, [True] if text else [])

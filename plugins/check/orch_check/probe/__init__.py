@@ -25,6 +25,7 @@ def install() -> None:
     after_import("safetensors.torch", recorder.attach_safetensors)
     after_import("torch", control_randomness.disable_dropout)
     runtime.report_logged(IMPORTS, recorder.log)
+    runtime.report_mistakes(IMPORTS, recorder.note_mistake)
     frameworks.observe(recorder)
     if process_name() == PLAIN and not instructions.workers:
         control_randomness.seed_like_a_worker(instructions.seed)

@@ -51,6 +51,9 @@ class Recorder:
             self._facts.add(fact)
             self._write(fact=fact)
 
+    def note_mistake(self, name: str, message: str) -> None:
+        self._write(mistake=name, message=message)
+
     def attach_safetensors(self, module: Any) -> None:
         PATCH.wrap(module, "save_file", self._note_save)
 

@@ -43,6 +43,17 @@ def report_logged(imports: ImportHooks, report: Callable[[str, Mapping[str, Any]
     imports.after(_RUN, patch)
 
 
+def report_mistakes(imports: ImportHooks, report: Callable[[str, str], None]) -> None:
+    """Call `report` with the name and the message of each mistake of a port that this process notices."""
+
+    def listen() -> None:
+        from orch_runtime.worker.diagnostics.port_mistakes import listeners
+
+        listeners.append(lambda mistake: report(mistake.name, mistake.value))
+
+    imports.after(_RUN, listen)
+
+
 def vary_seeds(imports: ImportHooks) -> None:
     """Use different seeds for passes and collation, which depend on the shard. Other seeds stay."""
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
-from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker import refusals
 from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.internals.notebook_cells import CellCall
 from orch_runtime.worker.loops.batch_loop import Batches
 from orch_runtime.worker.loops.epoch_loop import Epochs
 from orch_runtime.worker.loops.evaluation_loop import Evaluation
+from orch_runtime.worker.loops.micro_batch_loop import Steps
 from orch_runtime.worker.loops.training_loader import TrainingLoader
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.settings import read_settings
@@ -274,12 +274,40 @@ class Run:
                 integer, or the job was started with ``--per-worker-batches``.
             LoopError: The method has been called before.
         """
-        if self._session.setting.spec.per_worker_batches:
-            raise ConfigurationError(
-                "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
-                "run.loader() or run.batches() the global batch size"
-            )
+        self._session.check_own_loop()
         return self._session.loops.make_epochs(count, steps, start, samples_read)
+
+    def steps(self, count: int, *, micro_batches: int) -> Steps:
+        """Return the steps of a script that reads its own data, and adds up the gradients of several micro-batches.
+
+        This loop takes the place of :meth:`epochs`. The workers divide each step's micro-batches among themselves, and
+        exchange their gradients once. `.grad` then holds the sum over all micro-batches, as in a single process::
+
+            for step in run.steps(1000, micro_batches=16):
+                for index in step:
+                    x, y = get_batch(index)
+                    loss = F.cross_entropy(model(x), y)
+                    (loss / 16).backward()
+                    run.log(loss=loss)
+                optimizer.step()
+                optimizer.zero_grad()
+
+        Args:
+            count: The total number of steps.
+            micro_batches: The number of micro-batches in a step, over all workers.
+
+        Returns:
+            An iterable of the remaining steps. A loop over a step yields the indices of this worker's micro-batches.
+            They count the micro-batches of the whole training from 0, and each has its own seed. A step also has the
+            attributes `number`, `is_last` and `means` (the means of its logged values).
+
+        Raises:
+            ConfigurationError: An argument is not a positive integer, or the job was started with
+                ``--per-worker-batches`` or ``--procs-per-worker``.
+            LoopError: This method or :meth:`epochs` has been called before.
+        """
+        self._session.check_own_loop()
+        return self._session.loops.make_steps(count, micro_batches)
 
     def loader(
         self,

@@ -31,6 +31,11 @@ def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
     return seed_of("pass", seed, step, shard)
 
 
+def micro_batch_seed(seed: int, index: int) -> int:
+    """Return the seed for a micro-batch of ``run.steps``, which does not depend on the number of shards."""
+    return seed_of("micro-batch", seed, index)
+
+
 def slice_seed(seed: int, number: int) -> int:
     """Return the seed for slice `number` of the shard whose seed is `seed`."""
     return seed_of("slice", seed, number) if number else seed

@@ -15,7 +15,7 @@ import torch
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cluster_state import MainDuties
-from orch_core.contracts.errors import BadStep, OrchError, PluginError
+from orch_core.contracts.errors import BadStep, ConfigurationError, OrchError, PluginError
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
 from orch_runtime.checkpoints import manifests, starts
@@ -115,7 +115,9 @@ class Session:
             lambda: self.steps.is_mean,
             self.outputs,
         )
-        self.loops = loops = LoopSetup(setting, self.steps, self.prepared, self.reporter, lambda: self.device)
+        self.loops = loops = LoopSetup(
+            setting, self.steps, self.prepared, self.reporter, self.decisions, lambda: self.device
+        )
         self.mesh, self.generator, self.variables = loops.context.mesh, loops.context.generator, loops.variables
         self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
@@ -167,6 +169,17 @@ class Session:
             if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
                 self._agreed_start = ranks.decided("orch.init()", self._read_start)
             self._bridge.tell(doing="building the model")
+
+    def check_own_loop(self) -> None:
+        """Check a script that has its own training loop, before that begins. Raises ConfigurationError."""
+        if self.setting.spec.per_worker_batches:
+            raise ConfigurationError(
+                "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
+                "run.loader() or run.batches() the global batch size"
+            )
+        is_alone = self.setting.alone or self.setting.spec.procs_per_worker > 1
+        if self.uses_own_api and not (is_alone or self.setting.spec.resume or self._bridge.job_runs()):
+            self.loops.context.mistakes.check_seed()
 
     def warn_once(self, warnings: Iterable[str]) -> None:
         """Print each of these warnings once, and only in the main worker, since the workers have equal libraries."""

@@ -231,7 +231,7 @@ class GradientReducer:
         present_buffers: Sequence[Tensor] = (),
         logged: Mapping[str, float] | None = None,
         share: float = 1.0,
-        weight: float | None = None,
+        weight: Weight | None = None,
         carried: Callable[[], Tensor] | None = None,
         release: Release = lambda positions: None,
         measured: Callable[[], Mapping[str, float]] | None = None,
@@ -245,7 +245,7 @@ class GradientReducer:
             logged: The values that the pass has logged.
             share: The factor for the shard's gradients, averaged buffers and logged values that makes the mean over
                 shards equal the mean over samples. The shares of a step add up to the number of shards.
-            weight: Replaces `share` for gradients and logged values; :meth:`write` divides by the sum of all weights.
+            weight: Replaces `share` for gradients and logged values. :meth:`write` divides by the sum of explicit ones.
             carried: Returns the bytes for the shard's next pass. It is called only if they have to be sent.
             release: Called with the positions of gradients that have been taken, so that their memory can be freed.
             measured: Returns the guard's measurements of the pass. It is called after the rounds.
@@ -254,7 +254,7 @@ class GradientReducer:
             ConfigurationError: If a gradient is sparse.
             StrategyError: If the strategy fails, or the shard has contributed already.
         """
-        counts = Weight(share) if weight is None else Weight(weight, is_explicit=True)
+        counts = Weight(share) if weight is None else weight
         if not counts.factor:
             release(range(len(grads)))
             grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN

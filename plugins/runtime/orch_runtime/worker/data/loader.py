@@ -34,6 +34,7 @@ class Loader(ABC):
     ahead = 0  # the number of shards to name in expect()
     data_checksum = 0  # of the last load, for the members to compare; 0 if there is none
     is_foreseeable = True  # each epoch's order depends only on the job's seed and the epoch
+    adds_passes = False  # the step's gradient is the sum of the passes' gradients, and not their weighted mean
     keeps_position = False  # in `History.stream`, so a joiner can begin in mid-epoch although batches were skipped
 
     def __init__(self, dataset: Any, seed: int, device: torch.device, num_workers: int, pin_memory: bool) -> None:

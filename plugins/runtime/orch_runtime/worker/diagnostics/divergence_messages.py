@@ -56,7 +56,7 @@ def what_differs(
     if step == 0:
         return (
             f"the initial states differ {where}: {' and '.join(groups)} do not match; build the same model on every "
-            f"worker, after orch.init(), and do not seed with a process id, the time or random numbers"
+            f"worker, after orch.init(), and do not seed with the rank, a process id, the time or random numbers"
         )
     return (
         f"the states of {' and '.join(groups)} differ {where}: they drifted apart between step {since} and {step}; "

@@ -143,7 +143,7 @@ class BatchLoop:
         self.inner_done = False  # the current batch's inner loop has ended
         self.had_gradient = False  # some pass of this worker has produced a gradient
         self.was_stopped = False  # a stop has ended a loop, and its checkpoint precedes the code after that loop
-        self._is_open = False
+        self._is_open, self._call = False, ""  # of the newest loop
         self._is_reported = True  # the newest step's metrics
         self._has_several_loops = False  # some epoch has had more than one loop over batches
         self._samples_read = 0  # by this worker, in the newest step
@@ -165,7 +165,7 @@ class BatchLoop:
             )
         if self._is_open:
             raise self._guard.wrong(f"two loops over {call} are open at once: combine the data sets into one")
-        self._is_open = True
+        self._is_open, self._call = True, call
         self._steps.gradients.is_loader_loop = call == "run.loader()"
         return self._batches(loader)
 
@@ -295,6 +295,8 @@ class BatchLoop:
         recorded = logged if norm is None else logged | {GRADIENT_NORM: norm}
         steps.curves.step(GlobalStep(steps.global_step - 1), recorded, leads=bool(steps.is_first))
         steps.report_post_backward()
+        if steps.is_first and steps.cursor.shards > 1 and self.context.spec.workers > 1:
+            self.context.mistakes.end_step(steps.guard.report, has_optimized=steps.gradients.stepped)
         self._watch.end_step(
             leads=bool(steps.is_first),
             logged=logged,
@@ -325,7 +327,7 @@ class BatchLoop:
     def inner_loop(self, batch: Batch) -> Iterator[Any]:
         """Run one step for ``for x, y in batch``: yield the samples of each shard that this worker computes."""
         self.enter(batch)
-        self.context.partial_values.check_loop("run.batches()")
+        self.context.partial_values.check_loop(self._call)
         passes = self.passes_of(batch)
         try:
             for shard in passes.run_step():

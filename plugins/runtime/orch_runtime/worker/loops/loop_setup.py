@@ -4,6 +4,7 @@
 `epoch_loop.py`            the loop over ``run.epochs``, and the end of training
 `batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
 `loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
+`micro_batch_loop.py`      the loop over ``run.steps``, also built on the loop over batches
 `passes.py`                the passes of one step
 `sliced_passes.py`         the combination of a pass's slices, in a worker with several processes
 `current_pass.py`          the pass that the script is in, and what it has logged there
@@ -28,6 +29,8 @@ from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_runtime.local import local_ranks
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.decisions import Decisions
+from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
 from orch_runtime.worker.loops.current_pass import CurrentPass
 from orch_runtime.worker.loops.epoch_loop import Epochs
@@ -35,6 +38,7 @@ from orch_runtime.worker.loops.evaluation_loop import Evaluation
 from orch_runtime.worker.loops.loader_loop import LoaderLoop
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.micro_batch_loop import Steps
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.reporter import Reporter
@@ -52,7 +56,9 @@ T = TypeVar("T")
 
 SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
 MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
+MOST_MICRO_BATCHES = 2**20
 
+IDLE = "run.steps() has micro_batches={count}, so at most that many workers compute, and any further ones are idle"
 PLACEHOLDER = (
     "a shard had fewer samples than a worker has processes, so a process got a sample again as a placeholder. "
     "Gradients and run.log() leave it out, but totals that the script gives to {call} include it: use run.log()"
@@ -69,12 +75,13 @@ class LoopSetup:
         steps: StepDriver,
         prepared: Prepared,
         reporter: Reporter,
+        decisions: Decisions,
         device: Callable[[], torch.device],
     ) -> None:
         self._source: Any = None  # of the last `run.batches`
         self._dataset: Any = None
         self.steps, self._device, self._is_alone = steps, device, setting.alone
-        self._warned_of_placeholder = False
+        self._is_main, self._warned_of_placeholder = setting.place == 0 and not setting.alone, False
         self.guard, self.position, self.variables = LoopGuard(), LoopPosition(steps), LoopVariables()
         self.check, self.wrong = self.guard.check, self.guard.wrong
         mesh = LocalMesh(local_ranks.current(), across_hosts=setting.insecure)
@@ -91,6 +98,7 @@ class LoopSetup:
             self.position,
             self._pass,
             partial_values,
+            PortMistakes(decisions),
             Stopwatch(),
             mesh,
             sliced if mesh.ranks.size > 1 else None,
@@ -133,10 +141,28 @@ class LoopSetup:
             raise ConfigurationError(f"run.epochs({number!r}): give the number of {what}, 0 or more")
         begins_at = _whole("start", start), _whole("samples_read", samples_read)
         if self.position.max_epochs is not None:
-            raise self.wrong(f"run.epochs() was called twice: {ONE_TRAINING}")
+            raise self.wrong(f"run.epochs() was called twice, or together with run.steps(): {ONE_TRAINING}")
         epochs = count if count is not None else MOST_EPOCHS
         self.position.max_epochs, self.position.max_steps = epochs, steps
         return Epochs(self.batch_loop, epochs, begins_at)
+
+    def make_steps(self, count: int, micro_batches: int) -> Steps:
+        """Check the arguments of ``run.steps``, and return its iterable."""
+        if type(count) is not int or count < 1:
+            raise ConfigurationError(f"run.steps({count!r}): give the number of steps, 1 or more")
+        if type(micro_batches) is not int or not 1 <= micro_batches <= MOST_MICRO_BATCHES:
+            raise ConfigurationError(
+                f"run.steps(micro_batches={micro_batches!r}): give the number of micro-batches in a step, over all "
+                f"workers, from 1 to {MOST_MICRO_BATCHES}"
+            )
+        if self.context.sliced is not None:
+            raise ConfigurationError(
+                "run.steps() does not work with --procs-per-worker: loop over run.batches(), and accumulate gradients "
+                "with more --shards"
+            )
+        if micro_batches < self.steps.cursor.shards and self._is_main:
+            print(f"orch: {IDLE.format(count=micro_batches)}", file=sys.stderr, flush=True)
+        return Steps(self.batch_loop, self.make_epochs(None, count), count, micro_batches)
 
     def make_batches(self, dataset: Any, batch_size: int, **options: Any) -> Batches:
         """Return the iterable of ``run.batches``. `options` are those of :class:`IndexedLoader`."""
@@ -242,6 +268,8 @@ class LoopSetup:
         self.check()
         if self._pass.report is None:
             raise self.wrong("run.weigh() outside a pass: call it in the inner loop, once for each pass")
+        if self.position.loader is not None and self.position.loader.adds_passes and not self.position.in_evaluation:
+            raise self.wrong("run.weigh() in run.steps(), which adds the gradients up: scale the loss instead")
         weight = _number("run.weigh()", value)
         if not 0 <= weight < math.inf:
             raise self.wrong(f"run.weigh({weight}): give how many samples or tokens the loss averages over, 0 or more")

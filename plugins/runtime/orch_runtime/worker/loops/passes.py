@@ -22,6 +22,7 @@ from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.local.step_journal import DATA, FORWARD, SYNC
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
 from orch_runtime.worker.loops.current_pass import CurrentPass, PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
@@ -49,6 +50,7 @@ class PassContext:
     position: LoopPosition
     current_pass: CurrentPass
     partial_values: PartialValues
+    mistakes: PortMistakes
     stopwatch: Stopwatch
     mesh: LocalMesh
     sliced: SlicedPasses | None  # None if the worker has one process
@@ -194,6 +196,8 @@ class Passes:
         """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
         report = self._report
         assert report is not None
+        if self._loader.adds_passes:
+            return Weight(float(self._shards))
         weight = report.weight if report.slices_weight is None else report.slices_weight
         if weight is None:
             return Weight(self._share(report.shard))
@@ -214,7 +218,7 @@ class Passes:
         gradients = steps.gradients.end_pass()
         if self._context.sliced is not None:
             self._context.sliced.merge(report, gradients)
-        weight = None if report.weight is None else self._weight().factor
+        weight = self._weight() if report.weight is not None or self._loader.adds_passes else None
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)

@@ -651,12 +651,12 @@ class StepDriver:
         grads: list[Tensor | None],
         logged: dict[str, float],
         share: float = 1.0,
-        weight: float | None = None,
+        weight: Weight | None = None,
     ) -> None:
         """Contribute a finished pass to the open step. The result of a joiner's rehearsal is dropped.
 
         `share` is the shard's weight in the mean over all shards: 1 if it has as many samples as the others. `weight`
-        replaces it if the script has called ``run.weigh``. Each of `grads` is freed as soon as it has been added.
+        replaces it, for example after ``run.weigh``. Each of `grads` is freed as soon as it has been added.
         """
         assert self.work.task is not None
         if self.work.task.rehearsal:

@@ -1,0 +1,29 @@
+"""The loader behind ``run.steps``, whose samples are the indices of micro-batches. The script reads the data itself."""
+
+import torch
+
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
+from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.data.sampling import ReadingOrder
+
+ENDLESS = range(2**48)
+CHECKSUM = 1  # of the order, which depends on nothing: a job resumes at the next index, also with other counts
+
+
+class MicroBatchIndices(IndexedLoader):
+    """One endless epoch of the numbers from 0 on, in batches of `count`."""
+
+    adds_passes = True
+
+    def __init__(self, count: int, seed: int) -> None:
+        super().__init__(ENDLESS, count, seed=seed, device=torch.device("cpu"), shuffle=False)
+
+    def order_of(self, epoch: int, turn: int) -> ReadingOrder:
+        return ReadingOrder(ENDLESS, self.sampling.batch_size, CHECKSUM)
+
+    def load(self, task: ShardSamples) -> list[int]:
+        return [*task.own]
+
+    def describe(self, task: ShardSamples) -> str:
+        first, last = task.samples[0], task.samples[-1]
+        return f"micro-batch {first}" if first == last else f"micro-batches {first} to {last}"

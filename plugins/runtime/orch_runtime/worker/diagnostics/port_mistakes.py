@@ -1,0 +1,77 @@
+"""Warnings about the mistakes that are typical when a script for DistributedDataParallel is ported to orch.
+
+The checks look only at what the job does, and change no result.
+"""
+
+import sys
+from collections.abc import Callable
+from enum import StrEnum
+
+import torch
+
+from orch_core.contracts.guard import StepReport
+from orch_runtime.worker.decisions import Decisions
+
+EQUAL_STEPS = 5  # in a row, before equal gradients are reported
+EQUAL_WINDOWS = 3  # in a row, so that the steps which a GradScaler skips are not taken for accumulation
+GUIDE = "See docs/guide/from-ddp.md"
+
+
+class Mistake(StrEnum):
+    """The mistakes, each with its message."""
+
+    SAME_GRADIENT = (
+        "all shards keep computing the same gradient, so they probably read the same samples, and the batch is smaller "
+        f"than intended. Give a reader of your own the micro-batch's index from run.steps() in place of a rank. {GUIDE}"
+    )
+    SEEDS = (
+        "the workers have seeded PyTorch differently, as with `seed + rank`, but they must build the same model and "
+        f"data. Use one seed for all of them: orch gives each shard its own random numbers. {GUIDE}"
+    )
+    EXCHANGES = (
+        "the job exchanges gradients several times for each optimizer step, which multiplies its network traffic. To "
+        f"exchange them once, use one large batch with more --shards, or in a loop of your own run.steps(). {GUIDE}"
+    )
+
+
+listeners: list[Callable[[Mistake], None]] = []  # for `orch check`
+
+
+class PortMistakes:
+    """One worker's checks. Each mistake is reported once."""
+
+    def __init__(self, decisions: Decisions) -> None:
+        self._decisions = decisions
+        self._equal_steps = 0  # in a row
+        self._exchanges = 0  # since the last optimizer step
+        self._windows: list[int] = []  # the exchanges for each of the newest optimizer steps
+        self._reported: set[Mistake] = set()
+
+    def check_seed(self) -> None:
+        """Compare this worker's seed with that of the first one to ask. Call it only before the job's first step."""
+        seed = torch.initial_seed()
+        if self._decisions.decide_for_run("the script's seed", seed) != seed:
+            self._report(Mistake.SEEDS)
+
+    def end_step(self, report: StepReport | None, *, has_optimized: bool) -> None:
+        """Take in a step of a job with several shards. Without a guard there is no `report`."""
+        norms = [] if report is None else [shard.gradient_norm for shard in report.shards]
+        self._equal_steps = self._equal_steps + 1 if len(norms) > 1 and len({*norms}) == 1 and norms[0] else 0
+        if self._equal_steps == EQUAL_STEPS:
+            self._report(Mistake.SAME_GRADIENT)
+        self._exchanges += 1
+        if has_optimized:
+            self._windows, self._exchanges = [*self._windows, self._exchanges][-EQUAL_WINDOWS:], 0
+            if self._windows[0] > 1 and self._windows == self._windows[:1] * EQUAL_WINDOWS:
+                self._report(Mistake.EXCHANGES)
+
+    def _report(self, mistake: Mistake) -> None:
+        if mistake in self._reported:
+            return
+        self._reported.add(mistake)
+        for listener in listeners:
+            listener(mistake)
+        if mistake is Mistake.EXCHANGES:  # the result is right, so the summary does not list it
+            print(f"orch: {mistake.replace('several', str(self._windows[0]))}", file=sys.stderr, flush=True)
+        else:
+            self._decisions.warn(mistake)

@@ -1,0 +1,71 @@
+"""The loop over ``run.steps``, and the inner loop over each step's micro-batches.
+
+It is one endless epoch of a loop over batches, whose samples are the indices of micro-batches. A pass covers all of a
+shard's micro-batches, so their gradients add up in `.grad` and are exchanged once. Each step must have exactly one
+inner loop, because workers could never join an irregular epoch that does not end.
+"""
+
+from collections.abc import Iterator, Mapping
+
+from orch_runtime.worker.data.micro_batch_indices import MicroBatchIndices
+from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
+from orch_runtime.worker.loops.epoch_loop import Epochs
+from orch_runtime.worker.seeds import micro_batch_seed, seed_all
+from orch_runtime.worker.step.logged_means import LoggedMeans
+
+CALL = "run.steps()"
+ONE_LOOP = f"each step of {CALL} needs exactly one `for index in step:`; to skip a micro-batch, use `continue` there"
+
+
+class Steps:
+    """The iterable that ``run.steps`` returns. It yields the job's remaining steps, and its length counts all."""
+
+    def __init__(self, loop: BatchLoop, epochs: Epochs, count: int, micro_batches: int) -> None:
+        self._loop, self._epochs, self._count, self._micro_batches = loop, epochs, count, micro_batches
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> "Iterator[TrainingStep]":
+        loop = self._loop
+        for _ in self._epochs:
+            for batch in loop.batches(MicroBatchIndices(self._micro_batches, loop.context.spec.seed), CALL):
+                yield TrainingStep(loop, batch, is_last=batch.step + 1 >= self._count)
+                if not (loop.inner_done or loop.in_inner):
+                    raise loop.context.guard.wrong(ONE_LOOP)
+
+
+class TrainingStep:
+    """One optimizer step of ``run.steps``. A loop over it yields the indices of this worker's micro-batches.
+
+    After that loop, `.grad` holds the sum of the gradients of all of the step's micro-batches, on all workers.
+
+    Attributes:
+        number: The number of the step, counted from 0.
+        is_last: Whether this is the last of the steps that the script has asked for.
+    """
+
+    def __init__(self, loop: BatchLoop, batch: Batch, *, is_last: bool) -> None:
+        self._loop, self._batch = loop, batch
+        self.number, self.is_last = int(batch.step), is_last
+
+    @property
+    def means(self) -> Mapping[str, float]:
+        """The mean of each logged value over all of the step's micro-batches. Read it after the loop over the step."""
+        return self._batch.means
+
+    def __iter__(self) -> Iterator[int]:
+        context = self._loop.context
+        if self._loop.inner_done:
+            raise context.guard.wrong(ONE_LOOP)
+        for indices in self._batch:
+            report, logged = context.current_pass.report, LoggedMeans()
+            assert report is not None
+            for index in indices:
+                seed_all(micro_batch_seed(context.spec.seed, index), context.generator)
+                yield index
+                logged.log(report.logged, 1.0)
+                report.logged.clear()
+            # Passes count equally in the step's means, although some may have one micro-batch more than others.
+            share = len(indices) * min(context.steps.cursor.shards, self._batch.size) / self._batch.size
+            report.logged.update({name: share * mean for name, mean in logged.means.items()})

@@ -1,0 +1,29 @@
+"""The loop over steps learns, and a kill, a stop and a resume do not change its weights."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import LiveJob, run_job, run_plain
+
+SCRIPT = Path(__file__).parents[2] / "examples" / "accumulate" / "train.py"
+SHORT = ("--steps", "60", "--micro-batches", "4")
+
+
+@pytest.mark.live
+@pytest.mark.proves("examples")
+def test_a_death_and_a_resume_do_not_change_it(tmp_path):
+    plain = run_plain(tmp_path / "plain", SCRIPT, *SHORT, shards=2)
+    first, *_, last = map(float, re.findall(r"loss (\d+\.\d+)", plain.output))
+    assert last < 0.6 * first
+    failures = {"ORCH_FAILPOINTS": "contributed:4:kill@w0.1,applied:20:raise"}
+    with LiveJob(
+        tmp_path, SCRIPT, *SHORT, workers=2, shards=2, options=["--checkpoint-every", "7"], env=failures
+    ) as job:
+        failed = job.finish()
+    assert (failed.code, len(failed.summary["recoveries"]) > 0) == (1, True), failed.output
+    ended = run_job(tmp_path, SCRIPT, *SHORT, workers=2, shards=2, options=["--resume"])
+    assert ended.code == 0, ended.output
+    assert (ended.summary["resumed_at"] > 0, ended.summary["warnings"]) == (True, [])
+    assert ended.summary["weights_sha256"] == plain.summary["weights_sha256"]

@@ -1,0 +1,165 @@
+"""The loop over `run.steps`: the gradients of a plain loop that accumulates, on any number of workers."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.guard import ShardReport, StepReport
+from orch_runtime.worker.diagnostics.port_mistakes import Mistake, PortMistakes
+from tests.worker.loops import threaded_job
+from tests.worker.loops.threaded_job import STEPS, Job, door, initial, joins, same
+
+MICRO = 13  # so that the five shards of a threaded job are unequal
+__all__ = ["door"]
+
+
+def get_batch(index, dtype=torch.float32):
+    x = torch.randn(4, 5, generator=torch.Generator().manual_seed(index)).to(dtype)
+    return x[:, :3], x[:, 3:]
+
+
+def made(dtype=torch.float32):
+    model = initial(nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2))).to(dtype)
+    return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+
+
+def script(run, happened=lambda what, run: None, micro_batches=MICRO, dtype=torch.float32):
+    (model, optimizer), losses = made(dtype), []
+    run.prepare(model, optimizer)
+    run.keep(losses=losses)
+    for step in run.steps(STEPS, micro_batches=micro_batches):
+        for index in step:
+            happened("pass" if index % micro_batches == 0 else index % micro_batches, run)
+            x, y = get_batch(index, dtype)
+            loss = F.mse_loss(model(x), y)
+            (loss / micro_batches).backward()
+            run.log(loss=loss)
+        happened("outer", run)
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(step.means["loss"])
+    return model, losses
+
+
+def without_orch(micro_batches, dtype):
+    (model, optimizer), losses = made(dtype), []
+    for step in range(STEPS):
+        total = 0.0
+        for index in range(step * micro_batches, (step + 1) * micro_batches):
+            x, y = get_batch(index, dtype)
+            loss = F.mse_loss(model(x), y)
+            (loss / micro_batches).backward()
+            total += loss.item() / micro_batches
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(total)
+    return model, losses
+
+
+@pytest.fixture(scope="module")
+def reference():
+    return threaded_job.alone(script=script)
+
+
+@pytest.mark.parametrize(
+    ("shards", "micro_batches", "dtype", "tolerance"),
+    [
+        (1, 8, torch.float32, 0),
+        (2, 8, torch.float32, 1e-6),
+        (3, 8, torch.float32, 1e-6),
+        (5, 2, torch.float32, 1e-6),
+        (3, 8, torch.bfloat16, 3e-2),
+    ],
+)
+def test_the_weights_and_losses_are_those_of_a_plain_loop(alone, shards, micro_batches, dtype, tolerance):
+    model, losses = script(alone(shards=shards), micro_batches=micro_batches, dtype=dtype)
+    expected, expected_losses = without_orch(micro_batches, dtype)
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), atol=tolerance, rtol=0)
+    assert losses == pytest.approx(expected_losses, abs=tolerance + 1e-12)
+
+
+def test_a_micro_batch_has_the_same_random_numbers_with_any_number_of_shards(alone):
+    def drawn(shards):
+        run, found = alone(shards=shards), {}
+        run.prepare(model := nn.Linear(1, 1))
+        for step in run.steps(2, micro_batches=4):
+            for index in step:
+                found[index] = torch.rand(1).item()
+                model(torch.ones(1)).backward()
+        return found
+
+    assert drawn(1) == drawn(3)
+    assert len({*drawn(1).values()}) == 8
+
+
+@pytest.mark.parametrize("position", ["pass", *range(1, MICRO), "outer"])
+def test_a_death_at_any_micro_batch_changes_no_bit(reference, position):
+    def dies(job, what, run):
+        if (what, run.step) == (position, 5) and len(job.alive()) == 3:
+            with job._lock:
+                if len(job.alive()) == 3:
+                    job.kill(run._session.setting.worker)
+
+    job = Job(["w0.1", "w1.1", "w2.1"], script=script, happened=dies)
+    same(job.finish(), reference)
+    assert len(job.alive()) == 2
+
+
+def test_a_worker_joins_between_two_steps(reference, door):
+    job = Job(["w0.1", "w1.1"], script=script, happened=joins("w2.1"), door=door)
+    same(job.finish(), reference)
+    assert job.workers["w2.1"].history[1] == reference[1][1]
+
+
+def skips(run, step, backward):
+    pass
+
+
+def repeats(run, step, backward):
+    for _ in range(2):
+        for _ in step:
+            backward()
+
+
+def weighs(run, step, backward):
+    for _ in step:
+        run.weigh(2)
+
+
+@pytest.mark.parametrize(("body", "text"), [(skips, "exactly one"), (repeats, "exactly one"), (weighs, "scale the")])
+def test_misuse_is_explained(alone, body, text):
+    def train(run):
+        run.prepare(model := nn.Linear(1, 1))
+        for step in run.steps(2, micro_batches=4):
+            body(run, step, lambda: model(torch.ones(1)).backward())
+
+    with pytest.raises(LoopError, match=text):
+        train(alone())
+
+
+@pytest.mark.parametrize(("count", "micro_batches"), [(0, 1), (2.0, 1), (1, 0), (1, True), (1, 2**21)])
+def test_the_counts_are_checked(alone, count, micro_batches):
+    with pytest.raises(ConfigurationError, match="give the number of"):
+        alone().steps(count, micro_batches=micro_batches)
+
+
+@pytest.mark.parametrize(
+    ("norms", "optimized", "expected"),
+    [
+        ([(1.5, 1.5)] * 9, "1" * 9, [Mistake.SAME_GRADIENT]),
+        ([*[(1.5, 1.5)] * 4, (1.5, 2.0)] * 2, "1" * 10, []),
+        ([(0.0, 0.0), (None, None)] * 5, "1" * 10, []),
+        ([(1.0, 2.0)] * 12, "001" * 4, [Mistake.EXCHANGES]),
+        ([(1.0, 2.0)] * 12, "000101111011", []),  # as under a GradScaler
+    ],
+)
+def test_a_mistake_is_reported_once_if_it_persists(monkeypatch, norms, optimized, expected):
+    found = []
+    monkeypatch.setattr("orch_runtime.worker.diagnostics.port_mistakes.listeners", [found.append])
+    mistakes = PortMistakes(type("Decisions", (), {"warn": lambda *_: None})())
+    for pair, flag in zip(norms, optimized, strict=True):
+        report = StepReport(0, 2, [ShardReport(shard, 0.5, None, norm, {}) for shard, norm in enumerate(pair)])
+        mistakes.end_step(report, has_optimized=flag == "1")
+    assert found == expected
