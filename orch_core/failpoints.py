@@ -85,11 +85,6 @@ def arm(spec: str, who: str = "") -> None:
     _armed = selected or None
 
 
-def disarm() -> None:
-    """Cancel all failures that a test has scheduled for this process."""
-    arm("")
-
-
 def _reach(armed: dict[str, list[Failpoint]], point: str, step: int) -> None:
     for failpoint in armed.get(point, ()):
         if failpoint.step is None or failpoint.step == step:

@@ -11,16 +11,16 @@ import pytest
 
 from orch_core import failpoints
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.failpoints import POINTS, FailpointRaised, arm, disarm, reach
+from orch_core.failpoints import POINTS, FailpointRaised, arm, reach
 
 TREE = Path(__file__).parents[1]
 
 
 @pytest.fixture(autouse=True)
 def _disarmed() -> Iterator[None]:
-    disarm()
+    arm("")
     yield
-    disarm()
+    arm("")
 
 
 def test_nothing_happens_unless_armed() -> None:
