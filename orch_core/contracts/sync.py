@@ -32,8 +32,7 @@ class Bucket(Generic[T]):
     Attributes:
         index: The bucket's position among the model's buckets, counted from 0.
         grad: The gradients as one flat, contiguous, 64-byte aligned tensor, which is never empty. The dtype is float64
-            for float64 parameters, and float32 for float32, bfloat16 and float16 parameters. Complex numbers appear as
-            pairs of real numbers.
+            if the bucket has a float64 parameter, and otherwise float32. Complex numbers appear as pairs of reals.
         parameters: The same gradients, split by parameter.
     """
 
@@ -116,6 +115,17 @@ class Comm(ABC, Generic[T]):
         """
         raise NotImplementedError(f"{type(self).__name__} cannot gather")
 
+    def weights(self, name: str | None = None) -> T:
+        """Return a new CPU copy of the bucket's weights, in the form of ``bucket.grad``.
+
+        With the `name` of one of the bucket's parameters, return only its weights, in the form of its `grad`.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no weights")
+
+    def log(self, **values: T | float) -> None:
+        """Record `values` in the job's curves as ``sync/NAME``, each averaged over the step's shards and buckets."""
+        raise NotImplementedError(f"{type(self).__name__} cannot log")
+
     @abstractmethod
     def state(self, name: str, *, like: T | None = None, scope: Literal["shard", "job"] = "shard") -> T:
         """Return strategy state that an earlier step stored with :meth:`stage`.
@@ -175,6 +185,7 @@ class GradientSync(ABC, Generic[T]):
             That saves one copy of the gradient per shard, unless the strategy stores state for each shard.
         is_mean: Set this to True if :meth:`reduce` only returns ``comm.mean(bucket.grad)``. orch may then compute the
             mean without calling the method.
+        whole_gradient: Set this to True to get all trained parameters in one bucket, as a norm or a distance needs.
         adds_bfloat16: Whether orch rounds each shard's gradient, and each partial sum, to bfloat16. Requires `is_mean`.
 
     Example::
@@ -190,6 +201,7 @@ class GradientSync(ABC, Generic[T]):
     deterministic: ClassVar[bool] = True
     reads_grad_later: ClassVar[bool] = True
     is_mean: ClassVar[bool] = False
+    whole_gradient: ClassVar[bool] = False
     adds_bfloat16: bool = False
 
     def __init_subclass__(cls, **arguments: Any) -> None:

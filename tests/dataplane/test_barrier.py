@@ -53,6 +53,9 @@ def test_only_shards_that_logged_a_name_count() -> None:
         shards=st.lists(st.integers(0, 15).map(Shard)).map(tuple),
         logged=st.dictionaries(st.integers(0, 15).map(Shard), st.dictionaries(st.text(), st.floats(allow_nan=False))),
         shares=st.dictionaries(st.integers(0, 15).map(Shard), st.floats(allow_nan=False)),
+        sync_logged=st.dictionaries(
+            st.integers(0, 15).map(Shard), st.dictionaries(st.text(), st.floats(allow_nan=False))
+        ),
         presence=st.integers(0, 2**2000),
         cursor=st.none() | st.builds(Cursor, st.integers(1, 9), offset=st.integers(0, 2**70)),
         resharding=st.builds(Resharding, st.integers(0, 9), st.integers(0, 9)),

@@ -24,7 +24,9 @@ LINKS = Transport(None, torch.device("cpu"), TransportOptions())
 
 def bucket(index: int, shards: int) -> BucketRounds:
     def comm(shard: Shard, index: int) -> ShardComm:
-        return ShardComm(step=Step(0), shard=shard, shards=shards, seed=0, bucket=index, read=lambda *key: key[-1])  # type: ignore[arg-type,return-value]
+        return ShardComm(
+            step=Step(0), shard=shard, shards=shards, seed=0, bucket=index, read=lambda *key: key[-1], weights=None
+        )
 
     return BucketRounds(index, "tested", comm, shards=shards)
 

@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,7 @@ DESCRIPTIONS = {
     "a joining worker gives the same bits": "adding a worker does not change the result",
     "a step without gradients goes through": "the result is finite even if every parameter's .grad is None",
     "the same inputs give the same bits": "two runs with the same inputs give the same result",
+    "comparing one bucket with several": "comparing the results with one bucket and with several",
     "measuring what it sends": "measuring how many bytes the strategy sends",
 }
 
@@ -41,7 +43,7 @@ DESCRIPTIONS = {
 def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
     """Check that an installed gradient strategy gives the same bits on any number of workers, even if one dies.
 
-    Exit code 1: the strategy breaks a rule, and the output shows the line.
+    Exit code 1: the strategy breaks a rule, and the output shows the line. A note does not change the exit code.
     """
     from orch_core import plugins
 
@@ -65,6 +67,7 @@ class Report:
 
     def __init__(self, title: str, *, quiet: bool) -> None:
         self._checks: list[dict[str, Any]] = []
+        self._notes: list[str] = []
         self._sent: float | None = None
         self._running = "loading torch and the strategy"
         self._quiet = quiet
@@ -90,6 +93,9 @@ class Report:
                 self._show_running()
             case {"ended": str(what), "broken": list(broken)}:
                 self._end(what, broken)
+            case {"note": str(note)}:
+                self._notes.append(note)
+                self._print(textwrap.fill(note, 110, initial_indent="  note    ", subsequent_indent=" " * 10))
             case {"sent": float(share)}:
                 self._sent = share
                 self._print(
@@ -101,7 +107,7 @@ class Report:
                 self._end(self._running, [{"sentence": f"the process with the strategy has ended: {how}"}])
 
     def plain(self) -> dict[str, Any]:
-        return {"passed": self.passed, "checks": self._checks, "sent": self._sent}
+        return {"passed": self.passed, "checks": self._checks, "notes": self._notes, "sent": self._sent}
 
     def _end(self, what: str, broken: Sequence[Mapping[str, Any]]) -> None:
         self._checks.append({"check": what, "broken": broken})

@@ -17,6 +17,7 @@ a step, and adds members.
 """
 
 import socket
+import sys
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import pairwise
@@ -46,6 +47,8 @@ T = TypeVar("T")
 
 JOIN_S = hang_limit(60.0)  # a bound on hangs, not on speed
 BUCKET_BYTES = 80_000  # small enough that the suite's model has several buckets
+ROUNDING = 1e-5  # of the largest entry of a gradient
+WEIGHTS_SEED = 2**31  # differs from the seeds of the gradients
 
 
 def connect(
@@ -121,6 +124,7 @@ class Cluster:
     Attributes:
         step: The number of the next step.
         reset: The shards that have lost their state in any step so far.
+        logged: The values that the strategy has logged in the last step, by their names in a job's curves.
         sent: The bytes sent over all links by the completed steps.
         engines: Each member's gradient reducer.
 
@@ -150,9 +154,11 @@ class Cluster:
         self.shards = shards
         self.step = Step(0)
         self.reset: tuple[Shard, ...] = ()
+        self.logged: dict[str, float] = {}
         self.sent = 0
         self._make = make
         self._layout = Layout.of(parameters, bucket_bytes)
+        self._weights = [parameter for _, parameter in parameters]
         self._gradients = gradients
         self._seed = seed
         self.engines = [self._engine() for _ in range(members)]
@@ -236,7 +242,13 @@ class Cluster:
 
     def _engine(self) -> GradientReducer:
         return GradientReducer(
-            self._make(), "tested", self._layout, BufferLayout(), seed=self._seed, shards=self.shards
+            self._make(),
+            "tested",
+            self._layout,
+            BufferLayout(),
+            seed=self._seed,
+            shards=self.shards,
+            weights=self._weights,
         )
 
     def _begin(self, deal: Sequence[Collection[int]]) -> None:
@@ -294,6 +306,7 @@ class Cluster:
                 assert same_bits(mine, reference), "members disagree about the gradient"
             engine.apply(one)
         self.reset = tuple(sorted({*self.reset, *first.reset}))
+        self.logged = first.sync_means
         self.step = Step(self.step + 1)
         return [gradient.clone() for gradient in first.gradients]
 
@@ -315,6 +328,12 @@ def random_gradients(shapes: Mapping[str, tuple[int, ...]]) -> Gradients:
         return [torch.randn(shape, generator=source) for shape in shapes.values()]
 
     return draw
+
+
+def _random_weights(shapes: Mapping[str, tuple[int, ...]]) -> list[tuple[str, Tensor]]:
+    """Return reproducible parameters. With zeros, a strategy that scales by the weights would pass every test."""
+    source = torch.Generator().manual_seed(WEIGHTS_SEED)
+    return [(name, torch.randn(shape, generator=source)) for name, shape in shapes.items()]
 
 
 def _good(outcomes: Sequence[T | Exception]) -> list[T]:
@@ -345,9 +364,8 @@ def traffic(make: Callable[[], GradientSync[Tensor]], *, size: int = 1_000_000, 
     """
 
     def sent(make: Callable[[], GradientSync[Tensor]]) -> int:
-        parameters = [("weight", torch.zeros(size // 1000, 1000))]
-        gradients = random_gradients({"weight": (size // 1000, 1000)})
-        cluster = Cluster(make, 2, shards=2, parameters=parameters, gradients=gradients)
+        shapes = {"weight": (size // 1000, 1000)}
+        cluster = Cluster(make, 2, shards=2, parameters=_random_weights(shapes), gradients=random_gradients(shapes))
         cluster.train(even(2, 2))  # the first step may send more
         before = cluster.sent
         for _ in range(steps):
@@ -389,7 +407,7 @@ class SyncSuite:
             self.make,
             members,
             shards=self.shards,
-            parameters=[(name, torch.zeros(shape)) for name, shape in self.shapes.items()],
+            parameters=_random_weights(self.shapes),
             gradients=gradients or random_gradients(self.shapes),
             bucket_bytes=BUCKET_BYTES,
         )
@@ -419,16 +437,35 @@ class SyncSuite:
         def some(step: int, shard: int) -> Sequence[Tensor | None]:
             return [None] * len(self.shapes) if shard == step + 1 else draw(step, shard)
 
-        parameters = [(name, torch.zeros(shape)) for name, shape in self.shapes.items()]
         return observe(
             make or self.make,
-            parameters,
+            _random_weights(self.shapes),
             some,
             shards=self.shards,
             steps=self.steps,
             bucket_bytes=BUCKET_BYTES,
             **flags,
         )
+
+    def depends_on_buckets(self) -> bool:
+        """Return whether the test model's gradients in one bucket give another result than in several, beyond rounding.
+
+        That is no error: top-k, for example, selects entries in each bucket. The gradients grow from step to step, so
+        that they cross a threshold such as that of clipping.
+        """
+        draw, weights = random_gradients(self.shapes), _random_weights(self.shapes)
+
+        def growing(step: int, shard: int) -> list[Tensor | None]:
+            return [None if one is None else one * 100.0 ** (step - 2) for one in draw(step, shard)]
+
+        def results(size: int) -> list[Tensor]:
+            cluster = Cluster(
+                self.make, 1, shards=self.shards, parameters=weights, gradients=growing, bucket_bytes=size
+            )
+            return [torch.cat(cluster.train(even(1, self.shards))).nan_to_num().double() for _ in range(self.steps)]
+
+        pairs = zip(results(BUCKET_BYTES), results(sys.maxsize), strict=True)
+        return any((several - one).abs().max() > ROUNDING * one.abs().max() for several, one in pairs)
 
     def test_reduce_keeps_the_rules(self) -> None:
         if broken := self.observe().broken:

@@ -31,7 +31,8 @@ from orch_runtime.api.dataplane import GradientReducer, Layout, Request, Results
 
 COMPARED_UP_TO = 1 << 12  # elements; for a larger tensor, only the version counter is compared
 DEEPEST = 4  # levels of objects and collections in an attribute
-FLAGS = ("lossy", "deterministic", "reads_grad_later")  # not `is_mean`, with which reduce() would not be called
+#: The class attributes that a traced strategy keeps. With `is_mean`, reduce() would not be called.
+FLAGS = ("lossy", "deterministic", "reads_grad_later", "whole_gradient")
 OF_A_WORKER: Mapping[object, str] = {
     os.getpid: "os.getpid()",
     os.getppid: "os.getppid()",
@@ -135,7 +136,8 @@ def observe(
     """
     seen = Observation()
     strategy = _Observed(make(), seen, flags)
-    engine = GradientReducer(strategy, "tested", Layout.of(parameters, bucket_bytes), seed=7, shards=shards)
+    layout, weights = Layout.of(parameters, bucket_bytes), [parameter for _, parameter in parameters]
+    engine = GradientReducer(strategy, "tested", layout, seed=7, shards=shards, weights=weights)
     try:
         for step in range(steps):
             engine.open(Step(step))

@@ -5,6 +5,7 @@ reports on standard output, one JSON object per line. The strategy's own output 
 
     {"begins": "any deal gives the same bits"}
     {"ended": "any deal gives the same bits", "broken": [{"sentence": ..., "file": ..., "line": 12, "source": ...}]}
+    {"note": "..."}                something that the author should know, although it breaks no rule
     {"sent": 0.02}                 traffic as a fraction of all-reduce's, if no rule is broken
     {"left_out": 8}                the number of checks skipped, as they would only repeat the failure
     {"refused": "..."}             instead of all the above: the strategy cannot be created
@@ -24,12 +25,17 @@ import torch
 from torch import Tensor
 
 from orch_core import plugins
-from orch_core.contracts.errors import OrchError
+from orch_core.contracts.errors import OrchError, StrategyError
+from orch_core.contracts.job import DEFAULT_BUCKET_BYTES
 from orch_core.contracts.sync import GradientSync
 from orch_testing.sync import SyncSuite, traffic
 from orch_testing.sync_rules import Broken, RuleBroken, author_of, line_of, raised_in
 
 LIMIT_S = 30.0  # per check, which normally takes a second or two
+BY_BUCKET = (
+    f"the result depends on how the model is divided into buckets (of {DEFAULT_BUCKET_BYTES >> 20} MiB in a job): if "
+    f"reduce needs the whole gradient, set whole_gradient = True"
+)
 
 
 class Suite(SyncSuite):
@@ -59,8 +65,19 @@ def check(make: Callable[[], GradientSync[Tensor]], limit_s: float = LIMIT_S) ->
             yield {"left_out": len(promises) - 1 - number}
             return
     if not any_broken:
+        yield {"begins": "comparing one bucket with several"}
+        if note := _bucket_note(suite):
+            yield {"note": note}
         yield {"begins": "measuring what it sends"}
         yield {"sent": traffic(make)}
+
+
+def _bucket_note(suite: Suite) -> str:
+    """Return a note if the strategy's result depends on the division of the model into buckets, or else ""."""
+    try:
+        return BY_BUCKET if suite.make().deterministic and suite.depends_on_buckets() else ""
+    except StrategyError as error:
+        return f"reduce fails with very small or large gradients, or with a single bucket: {error}"
 
 
 def _broken(test: Callable[[], None], author: str, limit_s: float) -> tuple[tuple[Broken, ...], bool]:

@@ -261,6 +261,24 @@ def test_all_is_checked_and_measured_where_nothing_is_broken() -> None:
     assert said[-1] == {"sent": 1.0}
 
 
+class ClipsEachBucket(GradientSync):
+    """The suite's ordinary gradients never reach this limit."""
+
+    async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
+        return await comm.mean(bucket.grad * (1000 / bucket.grad.norm()).clamp(max=1))
+
+
+class ClipsTheWhole(ClipsEachBucket):
+    whole_gradient = True
+
+
+@pytest.mark.parametrize(("strategy", "notes"), [(ClipsEachBucket, 1), (ClipsTheWhole, 0), (AllReduce, 0)])
+def test_a_result_that_depends_on_the_buckets_is_noted_and_passes(strategy: type[GradientSync], notes: int) -> None:
+    said = list(sync_runner.check(strategy))
+    assert ["whole_gradient = True" in one["note"] for one in said if "note" in one] == [True] * notes
+    assert "sent" in said[-1]
+
+
 class Waits(GradientSync):
     entered, release = threading.Event(), threading.Event()
 

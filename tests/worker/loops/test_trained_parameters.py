@@ -5,12 +5,14 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from orch_core import plugins
+from orch_core.dataplane import GradientSync
 from orch_runtime.dataplane.step import trained_parameters
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.step.trained_parameters import TrainedParameters
 from orch_runtime.dataplane.tensors import bucket_layout
 from orch_sync_topk.strategy import TopK
-from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, joins, same, strategy
+from tests.worker.loops.threaded_job import BATCH, EPOCHS, STEPS, Job, alone, data, door, initial, joins, same, strategy
 
 __all__ = ["door", "strategy"]  # fixtures
 
@@ -65,19 +67,9 @@ def test_the_buckets_follow_the_trained_parameters_and_change_no_bit(monkeypatch
     same([done], with_all_in_buckets(monkeypatch, script))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("barrier", [1, 2])
-@pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_death_around_either_barrier_of_an_unfreezing_step_keeps_the_step(monkeypatch, moment, barrier):
-    monkeypatch.setattr(bucket_layout, "LARGE", 0)  # so that gradients are added in place,
-    monkeypatch.setattr(bucket_layout, "references", lambda *_: (0, 0))  # whoever refers to them
-    monkeypatch.setattr(bucket_layout, "usual_references", lambda: (0, 0))
-    reference, run_barrier, jobs, calls = (
-        with_all_in_buckets(monkeypatch, thawing),
-        GradientReducer._run_barrier,
-        [],
-        [],
-    )
+def with_a_death(monkeypatch, moment, barrier, **options):
+    """Run `thawing` with a death at `moment` of a `barrier` of the unfreezing step, and return the survivors' ends."""
+    run_barrier, jobs, calls = GradientReducer._run_barrier, [], []
 
     def interrupted(self, part, group):
         """Cut w1 off, and end the view for w2 before it has the barrier's result, so that w0 may be a step ahead."""
@@ -93,9 +85,21 @@ def test_a_death_around_either_barrier_of_an_unfreezing_step_keeps_the_step(monk
         return parts
 
     monkeypatch.setattr(GradientReducer, "_run_barrier", interrupted)
-    jobs.append(Job(WORKERS, script=thawing))
-    same(jobs[0].finish(), reference)
+    jobs.append(Job(WORKERS, script=thawing, **options))
+    done = jobs[0].finish()
     assert jobs[0].workers["w1.1"].dead
+    return done
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("barrier", [1, 2])
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_death_around_either_barrier_of_an_unfreezing_step_keeps_the_step(monkeypatch, moment, barrier):
+    monkeypatch.setattr(bucket_layout, "LARGE", 0)  # so that gradients are added in place,
+    monkeypatch.setattr(bucket_layout, "references", lambda *_: (0, 0))  # whoever refers to them
+    monkeypatch.setattr(bucket_layout, "usual_references", lambda: (0, 0))
+    reference = with_all_in_buckets(monkeypatch, thawing)
+    same(with_a_death(monkeypatch, moment, barrier), reference)
 
 
 def test_a_joiner_follows_an_unfreezing_step(monkeypatch, door):
@@ -107,3 +111,84 @@ def test_a_strategy_with_state_gives_the_same_weights_on_any_number_of_workers(c
     reference = alone(TopK(0.3), script=thawing)
     same(Job(WORKERS, script=thawing, strategy=TopK(0.3)).finish(), reference)
     assert "restarts" not in capsys.readouterr().err
+
+
+class Normalized(GradientSync):
+    """Needs the whole gradient, state and the weights. Its result is the same with zeros for frozen parameters."""
+
+    whole_gradient = True
+    scope = "job"
+
+    async def reduce(self, bucket, comm):
+        largest = bucket.grad.abs().max()
+        scaled = bucket.grad / (1 + largest)
+        velocity = comm.state("velocity", like=scaled, scope=self.scope) / 2
+        velocity = velocity + (await comm.mean(scaled) if self.scope == "job" else scaled)
+        comm.stage("velocity", velocity, scope=self.scope)
+        comm.log(largest=largest)
+        return await comm.mean(velocity) + comm.weights() / 64
+
+
+class NormalizedByShard(Normalized):
+    lossy, scope = True, "shard"
+
+
+class NormalizedWithOwners(Normalized):
+    def owners(self, sizes, members, held):
+        return [{index % len(members), (index + 1) % len(members)} for index in range(len(sizes))]
+
+
+class Logs:
+    """Collects every (step, value) that a worker has had of the strategy's logged value."""
+
+    def __init__(self):
+        self.seen = set()
+
+    def __call__(self, *arguments):
+        *_, where, run = arguments
+        if where == "outer":
+            self.seen.add((run.step, run._session.steps.history.outer["sync/largest"]))
+
+
+def whole_reference(monkeypatch, kind):
+    """Make all jobs use `kind`, and return the end and the logs of a job whose bucket always has all parameters."""
+    monkeypatch.setattr(plugins.installed(), "make_sync", lambda *_: kind())
+    logs = Logs()
+    reference = with_all_in_buckets(monkeypatch, lambda run, _: thawing(run, logs))
+    assert len(logs.seen) == STEPS
+    return reference, logs.seen
+
+
+@pytest.mark.parametrize("kind", [Normalized, NormalizedByShard, NormalizedWithOwners])
+def test_the_whole_gradient_includes_a_parameter_in_the_step_that_unfreezes_it(monkeypatch, kind):
+    (reference, expected), logs = whole_reference(monkeypatch, kind), Logs()
+    job = Job(WORKERS, script=thawing, happened=logs, bucket_bytes=16)
+    assert {one.weights_sha256 for one in job.finish()} == {reference[0].weights_sha256}
+    assert logs.seen == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("barrier", [1, 2])
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_death_in_that_step_changes_neither_the_whole_gradient_nor_its_logs(monkeypatch, moment, barrier):
+    (reference, expected), logs = whole_reference(monkeypatch, Normalized), Logs()
+    same(with_a_death(monkeypatch, moment, barrier, happened=logs, bucket_bytes=16), reference)
+    assert logs.seen == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("barrier", [1, 2])
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_the_survivors_agree_if_that_death_loses_state_of_the_whole_gradient(monkeypatch, moment, barrier):
+    (_, expected), logs = whole_reference(monkeypatch, NormalizedByShard), Logs()
+    done = with_a_death(monkeypatch, moment, barrier, happened=logs, bucket_bytes=16)
+    assert len({one.digest for one in done}) == 1
+    assert len(logs.seen) == STEPS
+    assert sorted(logs.seen)[: UNFROZEN_AT + 1] == sorted(expected)[: UNFROZEN_AT + 1]
+
+
+@pytest.mark.parametrize("kind", [Normalized, NormalizedWithOwners])
+def test_a_joiner_follows_the_whole_gradient_through_an_unfreezing_step(monkeypatch, door, kind):
+    reference, _ = whole_reference(monkeypatch, kind)
+    done = Job(WORKERS[:2], script=thawing, happened=joins("w2.1"), door=door, bucket_bytes=16).finish()
+    assert {one.weights_sha256 for one in done} == {reference[0].weights_sha256}

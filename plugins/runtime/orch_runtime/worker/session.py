@@ -330,6 +330,7 @@ class Session:
             buffers,
             seed=spec.seed,
             shards=spec.shards,
+            weights=self.prepared.parameters,
             carries=bool(self.carried.names),
             options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure, agent, shares_device),
         )

@@ -57,6 +57,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     stamp: Stamp = Stamp()  # its hardware, and the lineage of its state
     missed_save: bool = False  # it asks for a checkpoint as soon as no member is writing one
     is_scored: bool = False  # it would save the state with which the step began, which has a score for `--keep-best`
+    sync_logged: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # by the strategy, with comm.log
 
 
 EMPTY_PART = BarrierPart()
@@ -117,6 +118,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "stamp": list(part.stamp),
         **({"said": part.payload} if part.payload else {}),
         **({"measured": [[shard, dict(values)] for shard, values in part.measured.items()]} if part.measured else {}),
+        **({"sync": [[shard, dict(values)] for shard, values in part.sync_logged.items()]} if part.sync_logged else {}),
         **({"forms": part.forms} if part.forms else {}),
         **({"compares": True} if part.compares else {}),
         **({"missed_save": True} if part.missed_save else {}),
@@ -156,6 +158,7 @@ def decode(raw: Any) -> BarrierPart:
             frozen=str(raw.get("frozen", "")),
             leftovers=str(raw.get("leftovers", "")),
             measured={Shard(int(shard)): _floats(values) for shard, values in raw.get("measured", ())},
+            sync_logged={Shard(int(shard)): _floats(values) for shard, values in raw.get("sync", ())},
             forms=str(raw.get("forms", "")),
             stamp=Stamp(*raw.get("stamp", ())),
             payload=str(raw.get("said", "")),

@@ -23,10 +23,23 @@ Release = Callable[[Iterable[int]], None]  # frees the gradients of the paramete
 
 
 class GradientBuckets:
-    """The layout of the trained parameters, together with the sync strategy's state, which is kept by bucket."""
+    """The layout of the trained parameters, together with the sync strategy's state, which is kept by bucket.
 
-    def __init__(self, strategy: GradientSync[Tensor], name: str, layout: Layout, *, seed: int, shards: int) -> None:
-        self.layout, self.shards = layout, shards
+    `weights` are the model's parameters, which the strategy may read.
+    """
+
+    def __init__(
+        self,
+        strategy: GradientSync[Tensor],
+        name: str,
+        layout: Layout,
+        weights: Sequence[Tensor],
+        *,
+        seed: int,
+        shards: int,
+    ) -> None:
+        self.layout = layout.whole() if strategy.whole_gradient and not strategy.is_mean else layout
+        self.shards, self._weights = shards, weights
         self.trained = TrainedParameters()
         self.state = StrategyState(shards)
         self.strategy, self._name, self._seed = strategy, name, seed
@@ -44,29 +57,43 @@ class GradientBuckets:
             self._dtypes, self.layout = dtypes, self.layout.with_dtypes_of(parameters)
         self._rearrange(self.layout.buckets)
 
-    def rounds(self, layout: Layout, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:
-        """Return new rounds for the buckets of `layout`, followed by one coroutine's rounds for each of `others`."""
-        strategy, shards = self.strategy, self.shards
-        rounds = [
-            MeanRound(bucket, self._name, shards, adds_bfloat16=strategy.adds_bfloat16)
-            if strategy.is_mean and bucket.size
-            else BucketRounds(bucket.index, self._name, self._comm, shards=shards)
-            for bucket in layout.buckets
-        ]
+    def rounds(self, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:
+        """Return new rounds for the buckets of the layout, followed by one coroutine's rounds for each of `others`."""
+        rounds, comm = self._rounds(self.layout, self.state), partial(self._comm, self.layout, self.state)
         return rounds + [
-            BucketRounds(at, name, self._comm, shards=shards) for at, name in enumerate(others, len(rounds))
+            BucketRounds(at, name, comm, shards=self.shards) for at, name in enumerate(others, len(rounds))
         ]
 
+    def extra_rounds(self, uncovered: int, first_index: int) -> tuple[Layout, list[BucketRounds | MeanRound]]:
+        """Return a layout and its rounds for the parameters in the mask `uncovered`, which are outside the layout.
+
+        A whole gradient cannot be completed by another bucket, so its one bucket then has all parameters again.
+        """
+        if not self.layout.is_whole:
+            layout = self.layout.covering(uncovered, first_index)
+            return layout, self._rounds(layout, self.state)
+        layout = self.layout.covering(self.layout.covered | uncovered, first_index)
+        return layout, self._rounds(layout, self.state.rearranged(self.layout.buckets, layout.buckets))
+
+    def counted(self, steps: Sequence[OpenStep]) -> Sequence[OpenStep]:
+        """Return those of a step's ordinary and extra rounds whose gradients, state and logged values count."""
+        return steps[-1:] if self.layout.is_whole else steps
+
     def set_aside(self, grads: Sequence[Tensor | None], presence: int, release: Release) -> list[Tensor | None]:
-        """Return host copies of the `grads` that are in no bucket, by position, or an empty list if there are none."""
-        if not (uncovered := presence & ~self.layout.covered):
+        """Return host copies of the `grads` that extra rounds may need, by position, or an empty list for none.
+
+        Those are the gradients in no bucket. Of a whole gradient they are all, if any parameter could be unfrozen.
+        """
+        layout = self.layout
+        may_repeat = layout.is_whole and layout.covered.bit_count() < len(layout.parameters)
+        if not (needed := presence if may_repeat else presence & ~layout.covered):
             return []
-        positions = [position for position in range(len(grads)) if uncovered >> position & 1]
         copies: list[Tensor | None] = [None] * len(grads)
-        for position in positions:
+        for position in (position for position in range(len(grads)) if needed >> position & 1):
             if (grad := grads[position]) is not None:
                 copies[position] = grad.detach().to("cpu", copy=True)
-            release((position,))
+            if not layout.covered >> position & 1:
+                release((position,))
         return copies
 
     def reduces(
@@ -94,14 +121,17 @@ class GradientBuckets:
 
         Return the names of the state that restarts because of that.
         """
+        counted = self.counted(steps)
+        buckets = [bucket for step in counted if step.layout for bucket in step.layout.buckets]
+        lost = self.state.rearrange(self.layout.buckets, buckets) if len(counted) < len(steps) else []
         staged: dict[StateKey, Tensor] = {}
-        for step in () if drops_staged else steps:
+        for step in () if drops_staged else counted:
             for rounds in step.buckets:
                 for key, value in rounds.staged():
                     staged.setdefault(key, value)
         self.state.apply(staged.items(), steps[0].contributions)
         self.trained.apply(self._global_step, decision)
-        return self._rearrange([bucket for step in steps if step.layout for bucket in step.layout.buckets])
+        return lost + self._rearrange(buckets)
 
     # ---------------------------------------------------------------- the state that all shards share
 
@@ -128,12 +158,25 @@ class GradientBuckets:
         self.layout, self._laid_out = self.layout.covering(mask), mask
         return self.state.rearrange(old, self.layout.buckets)
 
-    def _comm(self, shard: Shard, bucket: int) -> ShardComm:
+    def _rounds(self, layout: Layout, state: StrategyState) -> list[BucketRounds | MeanRound]:
+        strategy, shards, comm = self.strategy, self.shards, partial(self._comm, layout, state)
+        return [
+            MeanRound(bucket, self._name, shards, adds_bfloat16=strategy.adds_bfloat16)
+            if strategy.is_mean and bucket.size
+            else BucketRounds(bucket.index, self._name, comm, shards=shards)
+            for bucket in layout.buckets
+        ]
+
+    def _comm(self, layout: Layout, state: StrategyState, shard: Shard, bucket: int) -> ShardComm:
+        def weights(name: str | None) -> Tensor:
+            return layout.weights(layout.buckets[bucket - layout.buckets[0].index], self._weights, name)
+
         return ShardComm(
             step=self._global_step,
             shard=shard,
             shards=self.shards,
             seed=self._seed,
             bucket=bucket,
-            read=self.state.read,
+            read=state.read,
+            weights=weights,
         )

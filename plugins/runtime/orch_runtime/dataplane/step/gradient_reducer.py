@@ -35,7 +35,8 @@ issues the same rounds as every other shard, so no member has to announce what a
 
 **A gradient for a parameter outside the buckets**, which the script has just unfrozen, waits on the host. The barrier
 shows it to all members. Instead of applying the step, they then run rounds for those parameters, and a second barrier.
-So a member that has applied a step still knows that all others have every sum of it.
+So a member that has applied a step still knows that all others have every sum of it. For a strategy that needs the
+whole gradient, these extra rounds cover all trained parameters, and the outcome of the first rounds is discarded.
 
 **Gradients are copied as rarely as possible.** If the strategy is a plain mean, they stay on their device and in their
 dtype, large CPU gradients are summed where backward has left them, and a job with one worker and one shard does nothing
@@ -68,7 +69,7 @@ from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, Weight
 from orch_runtime.dataplane.step import barrier
 from orch_runtime.dataplane.step.barrier import EMPTY_PART, BarrierPart
 from orch_runtime.dataplane.step.gradient_buckets import GradientBuckets, Release
-from orch_runtime.dataplane.step.open_step import Contribution, OpenStep
+from orch_runtime.dataplane.step.open_step import Contribution, OpenStep, sync_logged
 from orch_runtime.dataplane.step.overlap import LastPass, Overlap
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.strategy.comm import Reducer, hand_on
@@ -103,19 +104,21 @@ class GradientReducer:
         *,
         seed: int,
         shards: int,
+        weights: Sequence[Tensor] = (),
         carries: bool = False,
         options: TransportOptions | None = None,
     ) -> None:
         """Create a reducer for `strategy`.
 
-        `carries` means that passes leave bytes for the next pass over their shard.
+        `weights` are the parameters of `layout`, which the strategy may read. `carries` means that passes leave bytes
+        for the next pass over their shard.
         """
         self.buffer_layout = buffer_layout or BufferLayout()
         self.strategy, self.name = strategy, name
         self.decision: Decision | None = None  # of the last applied step
         self.results: Results | None = None  # that decision with the sums, if they were to be kept
         self._carries = carries
-        self._buckets = GradientBuckets(strategy, name, layout, seed=seed, shards=shards)
+        self._buckets = GradientBuckets(strategy, name, layout, weights, seed=seed, shards=shards)
         self._state = self._buckets.state
         self._open = OpenStep(BEFORE_FIRST_STEP)
         self._extra: OpenStep | None = None  # the open step's rounds for parameters outside the layout
@@ -370,7 +373,8 @@ class GradientReducer:
                 if self._waiting is None:
                     self._run_rounds(step, self._context(deal, me, report.cursor))
                 forms, misled, frozen = self.transport.say(), self.overlap.has_misled, self._buckets.trained.frozen
-                part = structs.replace(report, member=me, forms=forms, misled=misled, frozen=frozen)
+                logged = sync_logged((step,) if step is self._open else self._buckets.counted(self._all_rounds))
+                part = structs.replace(report, member=me, forms=forms, misled=misled, frozen=frozen, sync_logged=logged)
                 return self._open.complete(part, self.state_shards)
 
             run_barrier = partial(self._pass_barrier, summed)
@@ -434,8 +438,8 @@ class GradientReducer:
             self._extra = None
         if self._open.layout is None or not (uncovered := decision.presence & ~self.layout.covered):
             return None
-        layout = self.layout.covering(uncovered, len(self._open.buckets))
-        extra = self._extra = OpenStep(self.step, layout, self._buckets.rounds(layout), self._open.global_step)
+        layout, rounds = self._buckets.extra_rounds(uncovered, len(self._open.buckets))
+        extra = self._extra = OpenStep(self.step, layout, rounds, self._open.global_step)
         for shard, one in self._open.contributions.items():
             kept = one.uncovered or [None] * len(layout.parameters)
             grads = [None if grad is None else grad.clone() for grad in kept]  # they may be added to in place
@@ -474,7 +478,7 @@ class GradientReducer:
         return Results.of(decision, self._gradients(), sums)
 
     def _gradients(self) -> tuple[Tensor, ...]:
-        return tuple(gradient for step in self._all_rounds for gradient in step.gradients())
+        return tuple(gradient for step in self._buckets.counted(self._all_rounds) for gradient in step.gradients())
 
     def _check(self, decision: Decision) -> None:
         if decision.step != self.step or decision.shards != self.shards:
@@ -517,7 +521,7 @@ class GradientReducer:
         for parameter, before in zip(parameters, left, strict=True):
             parameter.grad = before
         gradients = iter(results.gradients)
-        for step in self._all_rounds:
+        for step in self._buckets.counted(self._all_rounds):
             step.write(gradients, results, parameters, keep=keep)
 
     def write_zeros(
@@ -582,7 +586,8 @@ class GradientReducer:
         """
         if self._open.layout is None:
             return self.state_shards
-        staged = any(bucket.stages_shard_state for step in self._all_rounds for bucket in step.buckets)
+        counted = self._buckets.counted(self._all_rounds)
+        staged = any(bucket.stages_shard_state for step in counted for bucket in step.buckets)
         return tuple(sorted(self._open.contributions)) if staged or self.has_shard_state else self.state_shards
 
     @property
@@ -627,7 +632,7 @@ class GradientReducer:
             self._open = OpenStep(step, global_step=global_step)
             return
         others = ["buffers"] * bool(self.buffer_layout.names) + ["carried"] * self._carries
-        self._open = OpenStep(step, self.layout, self._buckets.rounds(self.layout, others), global_step)
+        self._open = OpenStep(step, self.layout, self._buckets.rounds(others), global_step)
 
     def _others(self, buffers: BufferValues, share: float, carried: Callable[[], Tensor] | None) -> Iterator[Reducer]:
         """Yield one shard's reduce functions for the model's `buffers` and for carried values."""

@@ -14,7 +14,7 @@ from orch_runtime.dataplane.reduce.rounds import RoundContext, check_mark
 from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, ShardWeights, Weight
 from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.mean_round import MeanRound
-from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.step.step_results import Decision, plain_means
 from orch_runtime.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_runtime.dataplane.strategy.comm import Reducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
@@ -31,7 +31,7 @@ class Contribution:
     reduces: Sequence[Reducer] = ()  # by bucket; kept only if the strategy may have to run again
     weight: Weight = UNWEIGHTED
     counts: Mapping[str, float] | None = None  # in an evaluation, the weight of each logged sum
-    uncovered: Sequence[Tensor | None] = ()  # by parameter: the gradients that the layout has no place for, if any
+    uncovered: Sequence[Tensor | None] = ()  # by parameter: the gradients that extra rounds may need, if any
     measured: Callable[[], Mapping[str, float]] | None = None  # reads the guard's measurements, after the rounds
 
 
@@ -51,7 +51,7 @@ class OpenStep:
         self.layout = layout
         self.buckets = buckets  # those of the layout, then the model's buffers, then carried values
         self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
-        self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
+        self.coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
         self._first = layout.buckets[0].index if layout is not None and layout.buckets else 0
         self.failures: list[Exception] = []  # errors of rounds that began during the last backward pass
         self.weights = ShardWeights(0)  # of all members' shards, in the view in which rounds have begun
@@ -64,13 +64,13 @@ class OpenStep:
         """Record a shard, and start its coroutine in each bucket that is not a plain mean. Raises StrategyError."""
         if shard in self.contributions:
             raise StrategyError(f"shard {shard} has contributed to step {self.global_step} already")
-        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
+        for bucket, reduce in zip(self.coroutines, reduces, strict=True):
             bucket.contribute(shard, reduce)
         self.contributions[shard] = contribution
 
     def stand_in(self, reduces: Iterable[Reducer]) -> None:
         """Run every bucket's coroutine for a phantom shard that counts nowhere, on a member without shards."""
-        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
+        for bucket, reduce in zip(self.coroutines, reduces, strict=True):
             bucket.stand_in(reduce)
 
     def keep(self, shards: Collection[Shard]) -> None:
@@ -121,7 +121,7 @@ class OpenStep:
             if not mean.has_begun(begun):
                 mean.prepare(begun, transport, self.weights, mean.partials.sums)()
         self._ended.clear()
-        for bucket in self._coroutines:
+        for bucket in self.coroutines:
             bucket.begin(context, self._ended.append)
         self._advance_buckets()
         if context.group is not None:
@@ -205,3 +205,14 @@ class OpenStep:
         follows = key.kind is Kind.GATHERED  # such a frame is expected only at the end of its round
         at = key.bucket - self._first
         return 0 <= at < len(self.buckets) and self.buckets[at].may_expect(key.round + follows)
+
+
+def sync_logged(steps: Sequence[OpenStep]) -> dict[Shard, dict[str, float]]:
+    """Return the values that the strategy has logged for each local shard, averaged over the buckets of `steps`."""
+    rows: dict[Shard, list[Mapping[str, float]]] = {}
+    for step in steps:
+        for bucket in step.coroutines:
+            for shard, values in bucket.logged():
+                if values:
+                    rows.setdefault(shard, []).append(values)
+    return {shard: plain_means(logged) for shard, logged in rows.items()}

@@ -5,7 +5,7 @@ the decision.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import reduce
 from operator import add, itemgetter, or_
@@ -26,6 +26,7 @@ from orch_runtime.protocol.sharding.summation_tree import Subtree, combine, leaf
 from orch_runtime.protocol.worker.lineage import Stamp
 
 VERSION = 3
+SYNC_PREFIX = "sync/"  # of the names that a strategy logs, which must not replace those of the script
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +69,14 @@ class Decision:
                 weights.setdefault(name, {})[shard] = weight
         totals = {name: combine(values, self.shards, add) for name, values in sorted(sums.items())}
         return {name: (0.0 if total is None else total, sum(weights[name].values())) for name, total in totals.items()}
+
+    @property
+    def sync_means(self) -> dict[str, float]:
+        """The values that the sync strategy has logged, averaged in the order of the shards."""
+        if not (logged := {shard: values for part in self.parts for shard, values in part.sync_logged.items()}):
+            return {}
+        means = plain_means(logged[shard] for shard in sorted(logged))
+        return {SYNC_PREFIX + name: mean for name, mean in means.items()}
 
     @property
     def correction(self) -> float:
@@ -225,6 +234,15 @@ class Results(Decision):
 def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
     """Divide each weighted sum by its total weight; NaN if that weight is zero."""
     return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
+
+
+def plain_means(rows: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Return the mean of each name over the `rows` that have it."""
+    columns: dict[str, list[float]] = {}
+    for row in rows:
+        for name, value in row.items():
+            columns.setdefault(name, []).append(value)
+    return {name: reduce(add, values) / len(values) for name, values in columns.items()}
 
 
 def _difference(digests: Mapping[int, tuple[int, ...]]) -> Difference | None:

@@ -170,6 +170,10 @@ class BucketRounds:
             for (name, scope), value in run.comm.staged.items():
                 yield StateKey(name, run.comm.shard if scope == "shard" else None, self.index), value
 
+    def logged(self) -> Iterator[tuple[Shard, Mapping[str, float]]]:
+        """Yield the values that each local shard's coroutine has logged. Those of a phantom shard do not count."""
+        return ((run.comm.shard, run.comm.logged) for run in self._runs if not self._stands_in)
+
     def gradient(self, layout: BucketLayout) -> Tensor:
         """Return the reduced gradient. Raises StrategyError unless all local shards returned the same valid tensor."""
         first = self._runs[0].result

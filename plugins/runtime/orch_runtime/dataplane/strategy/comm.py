@@ -31,7 +31,10 @@ class Request:
 
 
 class ShardComm(Comm[Tensor]):
-    """The `Comm` for one shard and bucket. State changes are held in `staged` until the step is applied."""
+    """The `Comm` for one shard and bucket. State changes are held in `staged` until the step is applied.
+
+    `weights` copies the bucket's weights. A copy that no other call shares cannot change the model or another shard.
+    """
 
     def __init__(
         self,
@@ -42,11 +45,14 @@ class ShardComm(Comm[Tensor]):
         seed: int,
         bucket: int,
         read: Callable[[str, Shard | None, int, Tensor | None], Tensor],
+        weights: Callable[[str | None], Tensor],
     ) -> None:
         self.step = step
         self.shard = shard
         self.shards = shards
         self.staged: dict[tuple[str, Scope], Tensor] = {}
+        self.logged: dict[str, float] = {}
+        self._weights = weights
         self._seed = seed
         self._bucket = bucket
         self._read = read
@@ -62,6 +68,16 @@ class ShardComm(Comm[Tensor]):
         self._check("gather", value)
         gathered: tuple[Tensor, ...] = await Request(Gather.of(value), value)
         return gathered
+
+    def weights(self, name: str | None = None) -> Tensor:
+        return self._weights(name)
+
+    def log(self, **values: Tensor | float) -> None:
+        for name, value in values.items():
+            try:
+                self.logged[name] = float(value)
+            except (TypeError, ValueError, RuntimeError) as error:
+                raise StrategyError(f"comm.log({name}=...) takes a number or a tensor with one element") from error
 
     def state(self, name: str, *, like: Tensor | None = None, scope: Scope = "shard") -> Tensor:
         return self._read(name, self.shard if scope == "shard" else None, self._bucket, like)

@@ -1,5 +1,6 @@
 """The persistent state of a sync strategy, keyed by name, shard (None for job-wide state) and bucket."""
 
+import copy
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -102,6 +103,13 @@ class StrategyState:
             elif staying:
                 lost.add(key.name)
         return sorted(lost)
+
+    def rearranged(self, old: Sequence[BucketLayout], new: Sequence[BucketLayout]) -> "StrategyState":
+        """Return a copy for reading in which :meth:`rearrange` has moved the state."""
+        moved = copy.copy(self)
+        moved._values = dict(self._values)
+        moved.rearrange(old, new)
+        return moved
 
     def export(self, shard: Shard | None) -> Blob:
         """Serialize one shard's state or, for None, the job-wide state and the shapes of the per-shard state."""

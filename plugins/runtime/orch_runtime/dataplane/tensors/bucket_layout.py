@@ -4,6 +4,8 @@ Buckets are filled in reverse parameter order, because backward produces the las
 float32 (float64 for float64 and complex128 parameters), and complex values are sent as pairs of reals. A layout may
 cover only some of the parameters: `step/trained_parameters.py` leaves out the frozen ones.
 
+A *whole* layout has a single bucket of any size, in the widest dtype that one of its parameters needs.
+
 `.grad` is aligned to 64 bytes, as in plain PyTorch, because some kernels add in a different order otherwise.
 """
 
@@ -17,7 +19,7 @@ from typing import overload
 import torch
 from torch import Tensor
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, StrategyError
 from orch_core.contracts.sync import Bucket, BucketParameter
 from orch_runtime.dataplane.tensors import many_tensors
 from orch_runtime.dataplane.tensors.scattered import Scattered, Value, empty_on
@@ -62,6 +64,10 @@ class BucketLayout:
     def positions(self) -> tuple[int, ...]:
         """The positions of this bucket's parameters."""
         return tuple(slot.position for slot in self.slots)
+
+    @functools.cached_property
+    def by_name(self) -> dict[str, ParameterSpan]:
+        return {slot.name: slot for slot in self.slots}
 
     def write(self, mean: Tensor, presence: int, parameters: Sequence[Tensor], *, is_free: bool = False) -> None:
         """Add this bucket's flat `mean` to `.grad` of those `parameters` whose bits are set in `presence`.
@@ -151,6 +157,7 @@ class Layout:
     device: torch.device  # of all parameters; the CPU if they are on several
     covered: int = 0  # bit i: parameter i is in a bucket
     buckets: tuple[BucketLayout, ...] = ()
+    is_whole: bool = False
 
     @classmethod
     def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> "Layout":
@@ -167,7 +174,7 @@ class Layout:
     def covering(self, mask: int, first_index: int = 0) -> "Layout":
         """Return the layout of the parameters whose bits are set in `mask`, with buckets from `first_index` on."""
         spans = [span for span in reversed(self.parameters) if mask >> span.position & 1 and added_in(span.dtype)]
-        limit = self.bucket_bytes
+        limit = sys.maxsize if self.is_whole else self.bucket_bytes
         if self.aligned:
             limit = min(limit, max(SMALLEST_BYTES, 4 * sum(span.size for span in spans) // FEWEST_BUCKETS))
         closed: list[list[ParameterSpan]] = []
@@ -175,7 +182,7 @@ class Layout:
         for span in spans:
             wide = added_in(span.dtype)
             assert wide is not None
-            dtype = self._narrow(span) or wide
+            dtype = torch.float64 if self.is_whole else self._narrow(span) or wide  # the key of the open bucket
             slots = open_.setdefault(dtype, [])
             offset = _end(slots)
             if self.aligned and slots:
@@ -190,6 +197,10 @@ class Layout:
         buckets = tuple(self._bucket(index, slots) for index, slots in enumerate(closed, first_index))
         return replace(self, covered=sum(1 << span.position for span in spans), buckets=buckets)
 
+    def whole(self) -> "Layout":
+        """Return a layout that has the same parameters in one bucket, also after :meth:`covering`."""
+        return replace(self, aligned=False, is_whole=True).covering(self.covered)
+
     def with_dtypes_of(self, parameters: Sequence[Tensor]) -> "Layout":
         """Return this layout for the present dtypes of `parameters`, which the script may have cast."""
         spans = (replace(span, dtype=one.dtype) for span, one in zip(self.parameters, parameters, strict=True))
@@ -199,8 +210,8 @@ class Layout:
         return span.dtype if self.aligned and span.dtype in NARROW else None
 
     def _bucket(self, index: int, slots: list[ParameterSpan]) -> BucketLayout:
-        dtype, narrow, size = added_in(slots[0].dtype), self._narrow(slots[0]), _end(slots)
-        assert dtype is not None
+        dtype = torch.float64 if any(added_in(slot.dtype) == torch.float64 for slot in slots) else torch.float32
+        narrow, size = self._narrow(slots[0]), _end(slots)
         is_large = self.aligned and self.device == CPU and size >= LARGE * len(slots)
         in_place = is_large and all(slot.dtype == (narrow or dtype) for slot in slots)
         return BucketLayout(index, dtype, size, (*slots[:-1], replace(slots[-1], padding=0)), in_place, narrow)
@@ -278,6 +289,19 @@ class Layout:
                 pieces.append(piece if ours else piece.clone())
         return _padded(bucket, pieces, dtype, CPU)
 
+    def weights(self, bucket: BucketLayout, parameters: Sequence[Tensor], name: str | None) -> Tensor:
+        """Return a host copy of a bucket's `parameters`, or of the one called `name`, in the form of their gradient.
+
+        Raises StrategyError if the bucket has no such parameter.
+        """
+        if name is None:
+            self.gather(bucket, parameters, flat := torch.empty(bucket.size, dtype=bucket.dtype))
+            return flat
+        if (slot := bucket.by_name.get(name)) is None:
+            raise StrategyError(f"comm.weights: this bucket has no parameter {name!r}; bucket.parameters has the names")
+        flat = _real(slot, parameters[slot.position], None).to(CPU, bucket.dtype, copy=True)
+        return flat.view(_real_shape(slot))
+
     def bucket(self, bucket: BucketLayout, flat: Tensor) -> Bucket[Tensor]:
         """Wrap the flat gradient of a bucket in the `Bucket` object that a sync strategy receives."""
         return Bucket(bucket.index, flat, _Parameters(bucket.slots, flat))
@@ -339,8 +363,7 @@ class _Parameters(Sequence[BucketParameter[Tensor]]):
         if isinstance(index, slice):
             return [self[i] for i in range(*index.indices(len(self)))]
         slot = self._slots[index]
-        pair = (2,) if slot.dtype.is_complex else ()
-        view = self._flat[slot.offset : slot.offset + slot.size].view(slot.shape + pair)
+        view = self._flat[slot.offset : slot.offset + slot.size].view(_real_shape(slot))
         return BucketParameter(slot.name, slot.shape, view)
 
 
@@ -348,6 +371,10 @@ def _span(position: int, name: str, parameter: Tensor) -> ParameterSpan:
     size = parameter.numel() * (2 if parameter.dtype.is_complex else 1)
     strides = torch.empty(parameter.shape, device="meta").stride()
     return ParameterSpan(name, position, tuple(parameter.shape), parameter.dtype, 0, size, strides)
+
+
+def _real_shape(slot: ParameterSpan) -> tuple[int, ...]:
+    return (*slot.shape, 2) if slot.dtype.is_complex else slot.shape
 
 
 def _end(slots: Sequence[ParameterSpan]) -> int:

@@ -340,7 +340,7 @@ class StepEnd:
         means = means_of(totals)
         state.history.cursor = before.after_iteration()
         self._bridge.applied(means, state.cursor)
-        state.history.means, state.history.outer = means, {}
+        state.history.means, state.history.outer = means, results.sync_means
         self._checkpoints.measures.step(state.global_step - 1, {} if ruling.skips else means)
         counted = dict.fromkeys(totals, (0.0, 0.0)) if ruling.skips else totals
         state.epoch.totals.add(counted, before.size / results.shards)

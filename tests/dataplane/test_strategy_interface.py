@@ -1,0 +1,131 @@
+"""A strategy can have the whole gradient, read the weights and log values."""
+
+import math
+
+import pytest
+import torch
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard, Step
+from orch_core.dataplane import GradientSync
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_testing.sync import Cluster, even, random_gradients
+
+SHAPES = {"a": (3, 2), "b": (5,), "c": ()}
+SHARDS = 6
+
+
+def strategy(function, *, is_whole=False):
+    class Tested(GradientSync):
+        whole_gradient = is_whole
+
+        async def reduce(self, bucket, comm):
+            return await function(bucket, comm)
+
+    return Tested
+
+
+def cluster(kind, members):
+    """Return workers whose model has a bucket for each parameter."""
+    parameters = [(name, torch.full(shape, 2.0)) for name, shape in SHAPES.items()]
+    gradients = random_gradients(SHAPES)
+    return Cluster(kind, members, shards=SHARDS, parameters=parameters, gradients=gradients, bucket_bytes=1)
+
+
+def one_step(kind, parameters, grads):
+    """Run a step with one shard, and leave the result in `.grad` of `parameters`."""
+    layout = Layout.of([(str(at), one) for at, one in enumerate(parameters)], 1)
+    reducer = GradientReducer(kind(), "tested", layout, seed=0, shards=1, weights=parameters)
+    reducer.open(Step(0), parameters=parameters)
+    reducer.contribute(Shard(0), grads)
+    reducer.write(reducer.finish([[Shard(0)]], 0), parameters, [None] * len(parameters))
+
+
+def mixed(*dtypes):
+    """Return transposed parameters whose values every dtype can hold."""
+    values = torch.arange(1.0, 7.0).view(2, 3).T
+    return [torch.nn.Parameter((values * (1 + 1j if one.is_complex else 1)).to(one)) for one in dtypes]
+
+
+@pytest.mark.parametrize(
+    ("dtypes", "widest"),
+    [
+        ((torch.bfloat16, torch.float32, torch.float16, torch.complex64), torch.float32),
+        ((torch.float32, torch.float64, torch.bfloat16, torch.complex64), torch.float64),
+    ],
+)
+def test_the_whole_gradient_has_all_trained_parameters_in_their_widest_dtype(dtypes, widest):
+    seen = []
+
+    async def reduce(bucket, comm):
+        seen.append((bucket.grad.dtype, sorted(parameter.name for parameter in bucket.parameters)))
+        return await comm.mean(bucket.grad) + comm.weights()
+
+    *trained, frozen = mixed(*dtypes, torch.float64)
+    grads = [2 * one.detach() for one in trained]
+    one_step(strategy(reduce, is_whole=True), [*trained, frozen.requires_grad_(False)], [*grads, None])
+    assert seen == [(widest, [*"0123"])]
+    assert all(torch.equal(one.grad, 3 * one.detach()) for one in trained)
+    assert frozen.grad is None
+
+
+def test_each_parameters_weights_have_the_form_of_its_gradient_and_are_a_copy():
+    async def reduce(bucket, comm):
+        [parameter] = bucket.parameters
+        for name, grad in ((parameter.name, parameter.grad), (None, bucket.grad)):
+            comm.weights(name).zero_()
+            torch.testing.assert_close(comm.weights(name), grad, rtol=0, atol=0)
+        return await comm.mean(bucket.grad)
+
+    parameters = [*mixed(torch.float32, torch.bfloat16, torch.complex128), torch.nn.Parameter(torch.ones(3))]
+    before = [one.detach().clone() for one in parameters]
+    one_step(strategy(reduce), parameters, [one.clone() for one in before])
+    assert all(map(torch.equal, parameters, before))
+
+
+@pytest.mark.parametrize(
+    ("act", "message"),
+    [
+        (lambda bucket, comm: comm.weights("other"), "this bucket has no parameter 'other'"),
+        (lambda bucket, comm: comm.log(all=bucket.grad), r"comm.log\(all=...\) takes a number or a tensor with one"),
+        (lambda bucket, comm: comm.log(none=None), r"comm.log\(none=...\) takes a number"),
+    ],
+)
+def test_a_wrong_argument_is_named(act, message):
+    async def reduce(bucket, comm):
+        act(bucket, comm)
+
+    with pytest.raises(StrategyError, match=f"strategy tested, bucket 0, shard 0, step 0: .*{message}"):
+        one_step(strategy(reduce), mixed(torch.float32), [None])
+
+
+async def logging(bucket, comm):
+    comm.log(shard=-1, bucket=bucket.index, first=bucket.grad[0])
+    mean = await comm.mean(bucket.grad)
+    comm.log(shard=comm.shard, mean=mean[0], loss=math.nan)
+    if comm.shard == 4 and bucket.index:
+        comm.log(rare=bucket.index)
+    return mean
+
+
+def logged_by(job):
+    logged = dict(job.logged)
+    assert math.isnan(logged.pop("sync/loss"))
+    return logged
+
+
+def test_a_logged_value_is_the_mean_of_the_calls_that_have_logged_it():
+    job = cluster(strategy(logging), 1)
+    job.train(even(1, SHARDS))
+    logged = logged_by(job)
+    assert (logged["sync/shard"], logged["sync/bucket"], logged["sync/rare"]) == (2.5, 1.0, 1.5)
+    assert logged["sync/first"] == pytest.approx(logged["sync/mean"], abs=1e-6)
+
+
+def test_logged_values_depend_neither_on_the_workers_nor_on_a_death():
+    alone, idle, dying = (cluster(strategy(logging), members) for members in (1, 3, 3))
+    alone.train(even(1, SHARDS))
+    idle.train([[5, 1, 3], [], [0, 2, 4]])  # the member without shards runs a phantom of shard 0
+    dying.train_through_death([[0, 1, 2], [3, 4, 5], []], 1, lambda survivors: [[0, 1, 2, 4], [3, 5]])
+    assert logged_by(alone) == logged_by(idle) == logged_by(dying)
