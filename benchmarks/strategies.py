@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from orch_compare.strategy import Strategy
 from orch_testing.live import LiveJob
 from orch_testing.netns import Host, Hosts, why_not
 
@@ -137,14 +138,7 @@ def on_this_host(folder: Path, task: str, strategy: str) -> Run:
 
 def chosen(strategy: str) -> list[str]:
     """Convert NAME[:OPTION=VALUE,...] to orch options, with checkpoints off because they would slow some steps."""
-    name, _, given = strategy.partition(":")
-    return [
-        "--checkpoint",
-        "off",
-        "--sync",
-        name,
-        *(word for option in given.split(",") if option for word in ("--sync-opt", option)),
-    ]
+    return ["--checkpoint", "off", *Strategy.parse(strategy).run_options]
 
 
 def read(task: str, summary: dict[str, Any], output: str, sent: float | None) -> Run:

@@ -49,6 +49,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     **{("command", name): "runtime" for name in _COMMANDS.split()},
     ("command", "plugins.new"): "testing",
     ("command", "plugins.check"): "testing",
+    ("command", "plugins.compare"): "compare",
     ("command", "check"): "check",
     **{("command", name): "demo" for name in ("demo", "doctor.train")},
     ("command", "torchrun"): "torchrun",

@@ -17,6 +17,7 @@ from orch_core.plugins import FACTORIES
 
 SCHEMES = {
     "checkpoint_obstore": ("s3", "gs", "az"),
+    "compare": ("plugins.compare",),
     "demo": ("demo", "doctor.train"),
     "integration_lightning": ("lightning", "pytorch_lightning"),
     "integration_transformers": ("accelerate", "transformers"),

@@ -19,7 +19,7 @@ def test_a_logged_tensor_is_stored_with_its_step_and_causes_no_wait(device):
     session, bridge, total = MagicMock(), MagicMock(), torch.zeros((), device=device)
     bridge.__enter__.return_value.plan.view.number = 1
     with closing(CurveBuffer()) as buffer:
-        session.steps.curves = recorder = CurveRecorder(MagicMock(curves=buffer.address), bridge)
+        session.steps.curves = recorder = CurveRecorder(MagicMock(curves=buffer.address, records_traffic=False), bridge)
         for step in range(3):
             total.item()  # like the exchange of gradients
             before = fake_device.counts()["waits"]

@@ -144,7 +144,7 @@ def test_evaluations_at_one_step_stay_apart_even_if_a_joiner_has_missed_the_firs
     for worker, values in (("w1.1", [1.0, 2.0]), ("w2.2", [2.0])):
         bridge = MagicMock()
         bridge.__enter__.return_value.plan.view.number = 1
-        recorder = CurveRecorder(MagicMock(curves=host.keeper.open(worker)), bridge)
+        recorder = CurveRecorder(MagicMock(curves=host.keeper.open(worker), records_traffic=False), bridge)
         for value in values:
             recorder.evaluation(5, {"loss": value})
         recorder.evaluation(6, {"loss": 3.0})

@@ -40,6 +40,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",
     "orch check ": "the tests of plugins/check run it",
+    "orch plugins compare": "the tests of plugins/compare run it",
     "orch replay": "it needs a job with that step; the tests of plugins/replay run it",
     "--resume --guard-opt": "it needs a job that the guard has stopped; `orch demo poison` runs it",
     "--resume-from 200 --skip-steps": "it needs a job with that checkpoint; the tests of plugins/guard skip steps",

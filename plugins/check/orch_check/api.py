@@ -3,7 +3,7 @@
 from typing import Any
 
 from orch_check.compare import LOW_PRECISION, MEASUREMENT, TOLERANCE, WEIGHT_TOLERANCE
-from orch_check.isolation import Sandbox, isolation_options, last_output, sandbox_in_scratch
+from orch_check.isolation import Sandbox, isolation_options, last_output, remove, sandbox_in_scratch
 from orch_check.probe import disable_trackers
 from orch_check.sandbox import SHARED
 
@@ -17,6 +17,7 @@ __all__ = [
     "disable_trackers",
     "isolation_options",
     "last_output",
+    "remove",
     "sandbox_in_scratch",
     "sketch",
 ]

@@ -1,12 +1,13 @@
 """SVG charts for the report: line charts, stacked bars, and timelines with one row per worker slot.
 
-Colours and fonts are CSS classes of `page.html`, so that a chart follows the reader's light or dark mode.
+Colours and fonts are CSS classes of `page.css`, so that a chart follows the reader's light or dark mode.
 """
 
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from html import escape
+from pathlib import Path
 
 from orch_demo.claims import shown
 
@@ -46,14 +47,18 @@ class Lines:
     series: Sequence[Series]
     across: str = "seconds"  # what the x axis shows
     marks: Sequence[Mark] = ()
+    is_logarithmic: bool = False  # the x axis, whose values must then be positive
 
     def svg(self) -> str:
         points = [point for one in self.series for point in one.points]
-        low, high = min((x for x, _ in points), default=0.0), max((x for x, _ in points), default=1.0)
-        across = Scale(low, high, LEFT, LEFT + PLOT, exact=True)
+        xs, ys = [x for x, _ in points], [y for _, y in points]
+        if self.is_logarithmic:
+            across: Scale = LogScale(min(xs, default=1.0), max(xs, default=10.0), LEFT, LEFT + PLOT)
+        else:
+            across = Scale(min(xs, default=0.0), max(xs, default=1.0), LEFT, LEFT + PLOT, exact=True)
         top = TOP if self.marks else BARE_TOP
         bottom = top + HEIGHT
-        up = Scale(0, max((y for _, y in points), default=1.0), bottom, top)
+        up = Scale(min([0.0, *ys]), max(ys, default=1.0), bottom, top)
         parts = [*_grid(up), *_times(across, top, bottom, self.across), *_marks(self.marks, across, bottom)]
         colours = [number if one.colour is None else one.colour for number, one in enumerate(self.series)]
         for colour, one in zip(colours, self.series, strict=True):
@@ -154,6 +159,32 @@ class Scale:
         """Return the round values within the scale's range."""
         first, last = math.ceil(self.low / self.step - 1e-6), math.floor(self.high / self.step + 1e-6)
         return (number * self.step for number in range(first, last + 1))
+
+
+class LogScale(Scale):
+    """A logarithmic map from positive values to pixel coordinates, whose range is extended to powers of ten."""
+
+    def __init__(self, low: float, high: float, begin: float, end: float) -> None:
+        first = math.floor(math.log10(low))
+        super().__init__(first, max(first + 1, math.ceil(math.log10(high))), begin, end, exact=True)
+        self.step = max(1.0, self.step)
+
+    def __call__(self, value: float) -> float:
+        return super().__call__(math.log10(value))
+
+    def ticks(self) -> Iterable[float]:
+        return (10**power for power in super().ticks())
+
+
+def style() -> str:
+    """Return the style sheet of a page with charts."""
+    return Path(__file__).with_name("page.css").read_text(encoding="utf-8")
+
+
+def section(chart: Chart) -> str:
+    """Return the HTML of a chart under its title and its description."""
+    about = f'<h2>{escape(chart.title)}</h2><p class="about">{escape(chart.about)}</p>'
+    return f"<section>{about}{chart.svg()}</section>"
 
 
 def round_step(least: float) -> float:

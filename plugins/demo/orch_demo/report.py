@@ -15,7 +15,7 @@ from typing import Any
 
 from orch_core import __version__
 from orch_core.filesystem import write_atomically
-from orch_demo.charts import Chart
+from orch_demo.charts import section, style
 from orch_demo.claims import Claim
 from orch_demo.scenario_context import Scenario, Stage, width
 
@@ -77,13 +77,14 @@ def as_html(scenario: Scenario, stage: Stage, where: Mapping[str, Any]) -> str:
     fine = all(claim.holds for claim in stage.claims)
     words = f"{where['cores']} cores, load {where['load']:.1f}; orch {where['orch']}, PyTorch {where['torch']}."
     return Template(PAGE.read_text(encoding="utf-8")).substitute(
+        style=style(),
         name=escape(scenario.name),
         about=escape(scenario.about),
         plan=escape(scenario.plan),
         verdict=verdict(stage.claims),
         verdict_class="" if fine else "failed",
         claims="\n".join(map(_row, stage.claims)),
-        charts="\n".join(map(_section, stage.charts)),
+        charts="\n".join(map(section, stage.charts)),
         story="\n".join(f"<li><time>{at_s:.1f} s</time><span>{escape(text)}</span></li>" for at_s, text in stage.story),
         machine=escape(words),
     )
@@ -103,8 +104,3 @@ def _row(claim: Claim) -> str:
     word, kind = ("holds", "holds") if claim.holds else ("failed", "fails")
     cells = (escape(text) for text in (claim.text, claim.found, claim.expected))
     return f'<tr><td class="{kind}">{word}</td>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
-
-
-def _section(chart: Chart) -> str:
-    about = f'<h2>{escape(chart.title)}</h2><p class="about">{escape(chart.about)}</p>'
-    return f"<section>{about}{chart.svg()}</section>"

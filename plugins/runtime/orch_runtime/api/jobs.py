@@ -20,6 +20,7 @@ from orch_runtime.checkpoints.manifests import origins as origins_of
 from orch_runtime.checkpoints.manifests import read as read_manifest
 from orch_runtime.checkpoints.manifests import skipped_steps as skipped_steps_of
 from orch_runtime.cli.job_client import collect
+from orch_runtime.curves.file_format import TRAFFIC_PREFIX, TRAFFIC_VARIABLE
 from orch_runtime.frontend.output.job_history import HistoryReader
 from orch_runtime.frontend.output.job_history import continued as continued_runs
 from orch_runtime.frontend.output.job_history import read as read_history

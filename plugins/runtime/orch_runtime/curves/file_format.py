@@ -27,6 +27,9 @@ STEP: Final = "step"
 EVALUATION: Final = "evaluation"
 RESUME: Final = "resume"
 GRADIENT_NORM: Final = "orch:gradient-norm"  # the name of the curve of gradient norms, which orch itself records
+#: If this variable is set, each worker records the bytes that it sends per step, as `TRAFFIC_PREFIX` and its slot.
+TRAFFIC_VARIABLE: Final = "ORCH_RECORD_TRAFFIC"
+TRAFFIC_PREFIX: Final = "orch:bytes-sent:"
 
 Kind = Literal["step", "evaluation", "resume"]
 

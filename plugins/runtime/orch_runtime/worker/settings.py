@@ -15,7 +15,7 @@ from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, process_name, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
 from orch_core.plugins import checkpoint_location
-from orch_runtime.curves import shared_buffer
+from orch_runtime.curves import file_format, shared_buffer
 from orch_runtime.local import exit_report, local_ranks
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.rpc import submit_host_store
@@ -46,6 +46,7 @@ class WorkerSettings:
     local_exits: str = ""  # the path of the file in which the agent names a local rank that has exited with code 0
     generation: int = 0  # see `WorkerStatus`
     results: str = ""  # the address at which the submitting host serves checkpoints
+    records_traffic: bool = False  # in the curves
 
     @property
     def alone(self) -> bool:
@@ -112,6 +113,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         local_exits=environment.get(local_ranks.EXITS_VARIABLE, ""),
         curves=environment.get(shared_buffer.VARIABLE, ""),
         results=environment.get(submit_host_store.VARIABLE, ""),
+        records_traffic=environment.get(file_format.TRAFFIC_VARIABLE, "") not in ("", "0"),
     )
 
 

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.ids import GlobalStep, slot_and_incarnation
+from orch_runtime.curves.file_format import TRAFFIC_PREFIX
 from orch_runtime.curves.shared_buffer import CurveWriter
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.worker.settings import WorkerSettings
@@ -32,6 +33,8 @@ class CurveRecorder:
         self._evaluated: Counter[str] = Counter()  # how often each name has had a value at that step
         self._added: dict[str, float | HostCopy] = {}  # to the open step
         self._in_transit: tuple[int, GlobalStep, dict[str, HostCopy], bool] | None = None  # view, step, values, leads
+        self._traffic = TRAFFIC_PREFIX + slot_and_incarnation(settings.worker)[0] if settings.records_traffic else ""
+        self._bytes_sent = 0  # since the last step was recorded
         try:
             self._writer = CurveWriter(settings.curves) if settings.curves else None
         except OSError as error:
@@ -43,6 +46,10 @@ class CurveRecorder:
             for name, value in values.items():
                 self._added[name] = HostCopy(value) if isinstance(value, Tensor) and not value.is_cpu else float(value)
 
+    def add_traffic(self, bytes_sent: int) -> None:
+        """Add to the bytes that this worker has sent in the open step."""
+        self._bytes_sent += bytes_sent
+
     def step(self, step: GlobalStep, values: Mapping[str, float], *, leads: bool) -> None:
         """Record the values of a step whose post-backward code has ended. The first member `leads`."""
         self._evaluated.clear()
@@ -50,6 +57,8 @@ class CurveRecorder:
         added, self._added = self._added, {}
         if self._writer is None or (plan := self._stepper.plan) is None:
             return
+        if self._traffic:
+            values, self._bytes_sent = {**values, self._traffic: float(self._bytes_sent)}, 0
         if added:
             copies = {name: one for name, one in added.items() if isinstance(one, HostCopy) and name not in values}
             self._in_transit = plan.view.number, step, copies, leads

@@ -609,7 +609,7 @@ class StepDriver:
                             keep=keep,
                             lockstep=self._lockstep,
                         )
-                        work.count_traffic(group, sent_before)
+                        self.curves.add_traffic(work.count_traffic(group, sent_before))
                         # 4. Apply: write the mean gradient to `.grad`, and advance the cursor.
                         end.apply_reduced(results, work, keep=keep)
                         del results  # if the view has ended, the sums must not stay in memory during further passes

@@ -63,11 +63,13 @@ class StepWork:
     waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
     passes_s: float = 0.0  # the time of those that have ended
 
-    def count_traffic(self, group: PeerGroup | None, sent_before: int) -> None:
-        """Add the group's waits, and the bytes that it has sent since its counter stood at `sent_before`."""
-        if group is not None:
-            self.bytes_sent += group.bytes_sent - sent_before
-            self.waits += group.take_waits()
+    def count_traffic(self, group: PeerGroup | None, sent_before: int) -> int:
+        """Add the group's waits. Add and return the bytes that it has sent since its counter stood at `sent_before`."""
+        if group is None:
+            return 0
+        self.bytes_sent += (sent := group.bytes_sent - sent_before)
+        self.waits += group.take_waits()
+        return sent
 
     def record_data_checksum(self, data_checksum: int) -> None:
         """Record the checksum of the current pass's data, if the pass is over shard 0."""
