@@ -381,7 +381,11 @@ class Speakers(Protocol):
         """
 
     def forget(self, sender: Sender) -> None:
-        """Stop exporting the metrics of a worker that has exited, after one final export."""
+        """Stop exporting the metrics of a worker, after one final export.
+
+        Args:
+            sender: The worker, which has exited.
+        """
 
 
 def listen(speakers: Speakers) -> None:

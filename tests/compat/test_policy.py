@@ -7,8 +7,9 @@ import pytest
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime import tested_versions
 from orch_runtime.cli.doctor import version_table
-from orch_runtime.tested_versions import TESTED, Needs, admit, is_tested, tested_range
+from orch_runtime.tested_versions import TESTED, Needs, admit, is_tested
 from orch_runtime.worker.internals import frame_variables, loop_exit, version_checks
 from tests.compat.cells import CELLS
 
@@ -74,4 +75,4 @@ def test_the_manual_shows_a_passed_cell_for_both_ends_of_each_range(library):
     rows = [re.search(rf"(?m)^\| {re.escape(cell.name)} \|.*\| passed.*", MANUAL)[0] for cell in CELLS]
     passed = {(int(major), int(minor)) for major, minor in re.findall(rf"\b{library} (\d+)\.(\d+)", "".join(rows))}
     assert {*TESTED[library]} <= passed
-    assert f"| {library} | {tested_range(library)} |" in MANUAL
+    assert f"| {library} | {tested_versions.tested_range(library)} |" in MANUAL

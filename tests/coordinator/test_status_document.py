@@ -53,7 +53,7 @@ def test_hosts_and_workers_that_wait_for_one_are_shown_before_training_too() -> 
     heard = Progress(agents=(AgentProgress("a", 4, 3), AgentProgress("b", 1, 2)), unhosted=2)
     for progress in (heard, replace(heard, step=Step(57))):
         status = status_json(JOB, 7, LEADER, DOCUMENT, progress, NOW)
-        assert status["hosts"][0] == {"name": "a", "address": None, "room": 4, "workers": 3, "free": 1}
+        assert status["hosts"][0] == {"name": "a", "node": "a", "address": None, "room": 4, "workers": 3, "free": 1}
         assert status["hosts"][1]["free"] == 0, "it leaves, and still has workers"
         assert status["unhosted"] == 2
 
