@@ -597,6 +597,63 @@ class TestDeaths:
         assert torch.equal(spare.export_state().tensors[0], results.gradients[0] * 2)
 
 
+class WholeTwoRounds(TwoRounds):
+    whole_gradient = True
+
+
+@pytest.mark.parametrize("sync", [TwoRounds, WholeTwoRounds])
+@pytest.mark.parametrize("deal", [[[0, 1], [2, 3]], [[0, 1, 2, 3], []]], ids=["had shards", "had none"])
+@pytest.mark.parametrize("step", [0, 1], ids=["first state", "imported state"])
+class TestAShardTakenOverInAnUnfreezingStep:
+    """Member 0 applies the step and dies. Member 1 computes its shards, and then gets the decision from a follower."""
+
+    def reducer(self, sync: type[TwoRounds]) -> GradientReducer:
+        layout = Layout.of([("trained", torch.zeros(5)), ("frozen", torch.zeros(3))], 1 << 20)
+        reducer = GradientReducer(sync(), "tested", layout, seed=7, shards=4)
+        reducer.leave_out_frozen([True, False])
+        return reducer
+
+    def compute(self, reducer: GradientReducer, shards: Collection[int], *, unfreezes: bool = True) -> None:
+        for shard in shards:
+            trained, frozen = random_gradients({"trained": (5,), "frozen": (3,)})(reducer.step, shard)
+            reducer.contribute(Shard(shard), [trained, frozen if unfreezes else None])
+
+    def before_applying(
+        self, sync: type[TwoRounds], deal: ShardAssignment, last: int
+    ) -> tuple[list[GradientReducer], list[Results]]:
+        """Train until the second barrier of step `last`, which unfreezes a parameter."""
+        reducers = [self.reducer(sync) for _ in deal]
+        for step in range(last + 1):
+            for reducer, shards in zip(reducers, deal, strict=True):
+                reducer.open(Step(step))
+                self.compute(reducer, shards, unfreezes=step == last)
+            outcomes = finish_all(reducers, deal)
+            if step < last:
+                for reducer, outcome in zip(reducers, outcomes, strict=True):
+                    reducer.apply(outcome)
+        return reducers, outcomes
+
+    @pytest.mark.parametrize("views", [1, 2])  # a view may end between finishing the step and applying it
+    def test_keeps_its_state(self, sync: type[TwoRounds], deal: ShardAssignment, step: int, views: int) -> None:
+        [undisturbed], [expected] = self.before_applying(sync, [range(4)], step)
+        undisturbed.apply(expected)
+        (dead, survivor), (decided, _) = self.before_applying(sync, deal, step)
+        for shard in deal[0] if step else ():
+            survivor.import_shard(dead.export_shard(Shard(shard)))
+        self.compute(survivor, deal[0])
+        for _ in range(views):
+            results = survivor.finish_by(Decision.decode(Decision.encode(decided)))
+        survivor.apply(results)
+
+        torch.testing.assert_close(results.gradients, expected.gradients, rtol=0, atol=0)
+        assert results.rounds.keys() == expected.rounds.keys()  # lagging members get them from here
+        assert survivor.state_shards == (0, 1, 2, 3)
+        pairs = [(survivor.export_shard(shard), undisturbed.export_shard(shard)) for shard in survivor.state_shards]
+        for got, wanted in (*pairs, (survivor.export_state(), undisturbed.export_state())):
+            assert got.header == wanted.header
+            torch.testing.assert_close(got.tensors, wanted.tensors, rtol=0, atol=0)
+
+
 class TestALostState:
     """Member 2 dies in step 1, and its shards' state with it. Member 0 has the round's sum by then; member 1 does not,
     and can only get one that is made without that state."""

@@ -468,7 +468,12 @@ class GradientReducer:
     def finish_by(self, decision: Decision) -> Results:
         """Finish the open step from another member's `decision` and this member's own sums. Raises StrategyError."""
         self._check(decision)
-        return self._with_sums(decision)
+        results, extra = self._with_sums(decision), self._extra
+        if extra is not None and extra.coroutines and self._open.contributions.keys() - extra.contributions.keys():
+            # A shard that was taken over since the extra rounds were set up must stage its state in them too. They are
+            # set up again, because they may read a copy of the state from before that shard's state arrived.
+            return self.finish_from(results)
+        return results
 
     def _with_sums(self, decision: Decision) -> Results:
         buckets = [bucket for step in self._all_rounds for bucket in step.buckets]

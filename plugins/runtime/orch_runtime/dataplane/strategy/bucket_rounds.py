@@ -143,13 +143,17 @@ class BucketRounds:
         return index > self._at and not self._through
 
     def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
-        """Run the coroutines to the end with another member's stored `results`, which are keyed by (bucket, round)."""
+        """Run the coroutines to the end with stored `results`, which are keyed by (bucket, round).
+
+        The results are kept, because a later view may have to finish the step again.
+        """
         for index in itertools.count():
             if not self._takes_place(index):
                 return
             if (self.index, index) not in results:
                 raise StrategyError(f"{self._runs[0].where}: the results that were fed have no round {index}")
-            self._feed(index, results[self.index, index])
+            result = self._asked[index].result = results[self.index, index]
+            self._feed(index, result)
 
     # Results
 
