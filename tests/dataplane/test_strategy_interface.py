@@ -70,6 +70,28 @@ def test_the_whole_gradient_has_all_trained_parameters_in_their_widest_dtype(dty
     assert frozen.grad is None
 
 
+def unfreezing(kind, dtype):
+    """Return a reducer after a step with a float32 parameter, and a step that also trains a parameter of `dtype`."""
+    layout = Layout.of([("trained", torch.zeros(2)), ("frozen", torch.zeros(2, dtype=dtype))], 1)
+    reducer = GradientReducer(kind(), "tested", layout, seed=0, shards=1)
+    reducer.leave_out_frozen([True, False])
+    for step, unfrozen in enumerate((None, torch.ones(2, dtype=dtype))):
+        reducer.open(Step(step))
+        reducer.contribute(Shard(0), [torch.ones(2), unfrozen])
+        reducer.apply(reducer.finish([[Shard(0)]], 0))
+    return reducer
+
+
+def test_state_fits_the_whole_gradient_in_the_step_that_unfreezes_a_float64_parameter():
+    async def reduce(bucket, comm):
+        velocity = comm.state("velocity", like=bucket.grad).lerp(bucket.grad, 0.5)  # lerp needs equal dtypes
+        comm.stage("velocity", velocity)
+        return await comm.mean(velocity)
+
+    [velocity] = unfreezing(strategy(reduce, is_whole=True), torch.float64).export_shard(Shard(0)).tensors
+    assert (velocity.dtype, velocity.tolist()) == (torch.float64, [0.5, 0.5, 0.75, 0.75])
+
+
 def test_each_parameters_weights_have_the_form_of_its_gradient_and_are_a_copy():
     async def reduce(bucket, comm):
         [parameter] = bucket.parameters

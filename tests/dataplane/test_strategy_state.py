@@ -94,3 +94,23 @@ def test_state_in_the_shape_of_the_gradient_follows_its_parameters_and_other_sta
     assert [state.read("residual", Shard(0), at, None).tolist() for at in (0, 1)] == [[0, 1, 2, 3], [12, 13, 20, 21]]
     assert [state.read("factor", None, at, torch.ones(1)).item() for at in (0, 1)] == [7, 0]
     assert state.export(None).header["kinds"] == [["residual", at, [4], "float32"] for at in (0, 1)]
+
+
+@pytest.mark.parametrize(
+    ("masks", "before", "after"),
+    [
+        ((0b01, 0b11), torch.float32, torch.float64),
+        ((0b11, 0b01), torch.float64, torch.float32),
+        ((0b01, 0b11), torch.int8, torch.int8),
+    ],
+)
+def test_state_in_the_dtype_of_the_gradient_follows_that_dtype_and_other_state_keeps_its_own(masks, before, after):
+    layout = Layout.of([("a", torch.zeros(2)), ("b", torch.zeros(2, dtype=torch.float64))], 16).whole()
+    old, new = (layout.covering(mask).buckets for mask in masks)
+    state = StrategyState(2)
+    keys = [StateKey("residual", Shard(0), 0), StateKey("velocity", None, 0)]
+    state.apply([(key, torch.ones(old[0].size, dtype=before)) for key in keys], [Shard(0)])
+    assert state.rearrange(old, new) == []
+    for key in keys:
+        assert (state.read(*key, None).dtype, state.read(*key, None)[-2:].tolist()) == (after, [1, 1])
+    assert state.read("residual", Shard(1), 0, None).dtype == after, "a lost shard starts from zeros of that dtype"

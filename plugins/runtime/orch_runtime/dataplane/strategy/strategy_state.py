@@ -76,6 +76,7 @@ class StrategyState:
 
         A bucket whose parameters stay the same keeps all of its state. Of any other, state in the shape of its gradient
         follows the parameters, with zeros for a new one. The layout of other state is unknown, so it restarts.
+        State in the dtype of its old bucket takes the dtype of the new one.
         """
         sources, same = {bucket.index: bucket for bucket in old}, {bucket.slots: bucket.index for bucket in new}
         places = {slot.position: (bucket, slot.offset) for bucket in new for slot in bucket.slots}
@@ -86,7 +87,8 @@ class StrategyState:
             if sources[index].slots in same:
                 self._kinds[name, same[sources[index].slots]] = shape, dtype
             elif shape == (sources[index].size,):
-                self._kinds |= {(name, target.index): ((target.size,), dtype) for target in targets}
+                for target in targets:
+                    self._kinds[name, target.index] = (target.size,), _moved_dtype(dtype, sources[index], target)
             elif targets:
                 lost.add(name)
         while values:
@@ -98,7 +100,9 @@ class StrategyState:
             elif value.shape == (source.size,):
                 for slot, target, offset in staying:
                     if (moved := key._replace(bucket=target.index)) not in self._values:
-                        self._values[moved] = value.new_zeros(target.size)
+                        self._values[moved] = value.new_zeros(
+                            target.size, dtype=_moved_dtype(value.dtype, source, target)
+                        )
                     self._values[moved][offset : offset + slot.size] = value[slot.offset : slot.offset + slot.size]
             elif staying:
                 lost.add(key.name)
@@ -145,3 +149,8 @@ class StrategyState:
         else:
             self._values.update(values)
             self._held.add(shard)
+
+
+def _moved_dtype(dtype: torch.dtype, source: BucketLayout, target: BucketLayout) -> torch.dtype:
+    """Return the dtype of state that moves between buckets, whose dtypes may differ if they hold a whole gradient."""
+    return target.dtype if dtype == source.dtype else dtype
