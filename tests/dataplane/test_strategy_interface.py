@@ -92,6 +92,18 @@ def test_state_fits_the_whole_gradient_in_the_step_that_unfreezes_a_float64_para
     assert (velocity.dtype, velocity.tolist()) == (torch.float64, [0.5, 0.5, 0.75, 0.75])
 
 
+@pytest.mark.parametrize(("is_whole", "expected"), [(True, [0, 0, 0]), (False, [0, 0, 1])])
+def test_the_whole_gradient_is_bucket_0_in_the_repeated_call_too(is_whole, expected):
+    indices = []
+
+    async def reduce(bucket, comm):
+        indices.append(bucket.index)
+        return await comm.mean(bucket.grad)
+
+    unfreezing(strategy(reduce, is_whole=is_whole), torch.float32)
+    assert indices == expected
+
+
 def test_each_parameters_weights_have_the_form_of_its_gradient_and_are_a_copy():
     async def reduce(bucket, comm):
         [parameter] = bucket.parameters

@@ -303,8 +303,11 @@ class Layout:
         return flat.view(_real_shape(slot))
 
     def bucket(self, bucket: BucketLayout, flat: Tensor) -> Bucket[Tensor]:
-        """Wrap the flat gradient of a bucket in the `Bucket` object that a sync strategy receives."""
-        return Bucket(bucket.index, flat, _Parameters(bucket.slots, flat))
+        """Wrap the flat gradient of a bucket in the `Bucket` object that a sync strategy receives.
+
+        A whole gradient is always bucket 0 to the strategy, although its extra rounds have an index of their own.
+        """
+        return Bucket(0 if self.is_whole else bucket.index, flat, _Parameters(bucket.slots, flat))
 
 
 def mask_of(flags: Sequence[bool]) -> int:
