@@ -6,6 +6,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import NEWEST
 from orch_core.dataplane import GradientSync
 from orch_runtime.dataplane.step import trained_parameters
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
@@ -192,3 +194,58 @@ def test_a_joiner_follows_the_whole_gradient_through_an_unfreezing_step(monkeypa
     reference, _ = whole_reference(monkeypatch, kind)
     done = Job(WORKERS[:2], script=thawing, happened=joins("w2.1"), door=door, bucket_bytes=16).finish()
     assert {one.weights_sha256 for one in done} == {reference[0].weights_sha256}
+
+
+class NormalizedInBuckets(Normalized):
+    whole_gradient = False
+
+
+class NormalizedByShardInBuckets(NormalizedByShard):
+    whole_gradient = False
+
+
+class Stateless(GradientSync):
+    async def reduce(self, bucket, comm):
+        return await comm.mean(bucket.grad)
+
+
+class WholeStateless(Stateless):
+    whole_gradient = True
+
+
+def stopped_and_resumed(monkeypatch, folder, first, second):
+    """Train a few steps with the strategy `first`, and return the end of the job after a resume with `second`."""
+
+    def stops(where, run):
+        if run.step == 3:
+            run.stop()
+
+    options = {"script": thawing, "checkpoint": str(folder), "bucket_bytes": 16}
+    monkeypatch.setattr(plugins.installed(), "make_sync", lambda *_: first())
+    alone(happened=stops, **options)
+    monkeypatch.setattr(plugins.installed(), "make_sync", lambda *_: second())
+    return Job(WORKERS[:1], resume=(NEWEST,), **options).finish()
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (Normalized, NormalizedInBuckets),
+        (NormalizedInBuckets, Normalized),
+        (NormalizedByShard, NormalizedByShardInBuckets),
+        (NormalizedByShardInBuckets, NormalizedByShard),
+    ],
+)
+def test_a_resume_with_strategy_state_refuses_a_change_of_whole_gradient(monkeypatch, tmp_path, first, second):
+    with pytest.raises(ConfigurationError, match=f"stored with whole_gradient = {first.whole_gradient}, but --sync"):
+        stopped_and_resumed(monkeypatch, tmp_path, first, second)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [(NormalizedByShard, NormalizedByShard), (Stateless, WholeStateless), (WholeStateless, Stateless)],
+)
+def test_a_resume_is_exact_if_whole_gradient_stays_or_there_is_no_state(monkeypatch, tmp_path, first, second):
+    done = stopped_and_resumed(monkeypatch, tmp_path, first, second)
+    reference, _ = alone(script=thawing, bucket_bytes=16)
+    assert [one.weights_sha256 for one in done] == [reference.weights_sha256]

@@ -6,6 +6,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.sync import GradientSync
 from orch_runtime.dataplane.reduce.widening import Weight
@@ -138,11 +139,18 @@ class GradientBuckets:
     def export(self) -> Blob:
         """Serialize the choice of parameters and the strategy's job-wide state."""
         state = self.state.export(None)
-        return Blob(state.header | self.trained.export(), state.tensors)
+        whole = {"whole_gradient": True} if self.layout.is_whole else {}
+        return Blob(state.header | self.trained.export() | whole, state.tensors)
 
     def load(self, blob: Blob) -> None:
-        """Adopt the result of :meth:`export`. Raises MalformedMessage."""
+        """Adopt the result of :meth:`export`. Raises MalformedMessage, ConfigurationError."""
         self.state.take(blob)
+        was_whole = blob.header.get("whole_gradient", False)
+        if was_whole != self.layout.is_whole and (blob.tensors or self.state.has_shard_state):
+            raise ConfigurationError(
+                f"the checkpoint's strategy state was stored with whole_gradient = {was_whole}, but --sync "
+                f"{self._name} has other buckets: resume with the strategy that stored it, or start a new job"
+            )
         self.trained.load(blob.header)
         self.layout = self.layout.covering(-1 if self.trained.mask is None else self.trained.mask)
         self._laid_out = self.trained.mask

@@ -605,7 +605,10 @@ class GradientReducer:
         return self._buckets.export()
 
     def import_state(self, blob: Blob) -> None:
-        """Replace the shared strategy state with one from :meth:`export_state`. Raises MalformedMessage."""
+        """Replace the shared strategy state with one from :meth:`export_state`.
+
+        Raises MalformedMessage, or ConfigurationError if the state was stored with another value of `whole_gradient`.
+        """
         self._buckets.load(blob)
 
     def leave_out_frozen(self, requires_grad: Sequence[bool]) -> list[str]:
