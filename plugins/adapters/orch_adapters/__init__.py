@@ -9,7 +9,8 @@ The adapters do not infer from a script's settings what its batches, losses and 
   :mod:`.trial_passes` and :mod:`.shared_trial` run a trial's passes.
 * :mod:`.training` runs the steps, with the data of :mod:`.micro_batches`.
   :mod:`.shared_evaluation` shares evaluations.
-* :mod:`.custom_loop` runs the steps of a script that has a training loop of its own.
+* :mod:`.custom_loop` runs the steps of a script that has a training loop of its own, and
+  :mod:`.accumulating_loop` exchanges its gradients once per optimizer step.
 * :mod:`.logged_values` puts what the script logs into the job's curves.
 * :mod:`.job_setup` gives all workers the same folders and tracker runs, and :mod:`.world_size` the script's world size.
 * :mod:`.main_worker` completes the saves and logs of a main worker that has died.
@@ -17,6 +18,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
   :mod:`.start_values` says what a resume leaves alone.
 """
 
+from orch_adapters.accumulating_loop import AccumulatingLoop, Window
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
@@ -54,6 +56,7 @@ from orch_runtime.api.training import (
 
 __all__ = [
     "APPEND",
+    "AccumulatingLoop",
     "CustomLoop",
     "EarlierState",
     "EarlierVariables",
@@ -67,6 +70,7 @@ __all__ = [
     "RankState",
     "Snapshot",
     "Training",
+    "Window",
     "WriteTurns",
     "adapter_session",
     "as_data_loader",

@@ -28,6 +28,7 @@ from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.script_variables import SCALARS, Variables, package_of, scope_name, scopes_of, script_frames
 from orch_adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import LoopError, NeedsTorchrun
+from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
     ITEMS,
     AdapterLoop,
@@ -35,6 +36,7 @@ from orch_runtime.api.training import (
     Done,
     Iteration,
     IterationStage,
+    Passes,
     local_variables,
     named_variables,
 )
@@ -79,7 +81,10 @@ class CustomLoop(AdapterLoop):
         loader.is_single, loader.decide = True, training.decide
 
     def __next__(self) -> Any:
-        frame = sys._getframe(1)
+        return self._advance(sys._getframe(1))
+
+    def _advance(self, frame: FrameType) -> Any:
+        """Return the samples for the next iteration of the loop in `frame`."""
         if not self._has_begun:
             self._act(self._begin, frame)
         data = self._act(self._next)
@@ -270,12 +275,13 @@ class CustomLoop(AdapterLoop):
         has_loss = self._stage is IterationStage.PASS and self._loss is not None
         if not has_loss:
             self._observe(None, is_replay=False)
-        is_own = trip.shard is not None and trip.shard == passes.expected
+        is_own = trip.shard is not None and trip.shard == passes.expected and self._can_use_own_pass(trip.shard)
         if not is_own:
             trip.watch(None)
             passes.drop()
         for shard in passes.run_step():
             if is_own and shard == trip.shard:
+                self._begin_pass(shard)
                 passes.count(trip.began)
                 pieces, weight = training.weigh([self._data])
                 run()
@@ -285,12 +291,13 @@ class CustomLoop(AdapterLoop):
             else:
                 trip.watch(None)
                 self._undo()
+                self._begin_pass(shard)
                 data = passes.begin(shard)
                 pieces, weight = training.weigh([data])
                 with passes.watched(data):
                     outcome = self._replay(pieces[0], is_trial=False)
                 training.send(pieces, [outcome], weight, self._shown)
-            passes.end()
+            self._end_pass(passes, shard)
             is_own = False
         trip.watch(None)
         self._undo()
@@ -299,6 +306,16 @@ class CustomLoop(AdapterLoop):
         training.apply(self._merged)
         if has_loss:
             self._set_variables()
+
+    def _can_use_own_pass(self, shard: Shard) -> bool:
+        """Return whether the forward pass that the script has run for `shard` may count. A subclass may forbid it."""
+        return True
+
+    def _begin_pass(self, shard: Shard) -> None:
+        """Do nothing. A subclass may prepare the pass over `shard` here."""
+
+    def _end_pass(self, passes: Passes, shard: Shard) -> None:
+        passes.end()
 
     @property
     def _shown(self) -> float:

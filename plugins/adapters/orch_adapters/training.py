@@ -83,6 +83,7 @@ class Training:
         weigh_rank: With per-worker batches, returns the weight of one rank's pieces in the mean gradient.
         declared: Rules for merging the parts of values that the adapter knows, by name.
         merges_results: If False, a micro-batch has the results of its first part, and the adapter merges the others.
+        losses: The loss of each shard's first piece in the newest step, or None if it had none.
         site: The name of the present training loop. Each loop has its own evidence.
     """
 
@@ -99,6 +100,7 @@ class Training:
         self.merges_results = True
         self.site = ""
         self.shares_evaluations = True
+        self.losses: Sequence[float | None] = ()
         self._evidence: dict[str, Evidence] = defaultdict(Evidence)
         self._warned: set[str] = set()
         self._graphs: set[int] = set()
@@ -374,6 +376,7 @@ class Training:
         """Return the outcome of each micro-batch, after the exchange. Runs a trial first if there are `samples`."""
         assert self._carried is not None
         division, sent = self.division, [shard["outcomes"] for shard in self._carried if shard["outcomes"] is not None]
+        self.losses = [shard["outcomes"] and shard["outcomes"][1][0][1] for shard in self._carried]
         self._carried.outcomes = None
         self.close_step()
         total = sum(weight for weight, *_ in sent)

@@ -3,6 +3,7 @@
 import sys
 import weakref
 from collections.abc import Callable, Generator, Hashable, Mapping
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -10,11 +11,13 @@ import torch
 from torch.utils.data import IterableDataset, SequentialSampler
 
 from orch_adapters import (
+    AccumulatingLoop,
     CustomLoop,
     EarlierVariables,
     Generators,
     MicroBatchLoader,
     Training,
+    Window,
     WriteTurns,
     adapter_session,
     decide,
@@ -49,6 +52,7 @@ class CustomLoops:
         self.loop: CustomLoop | None = None  # over the training data, while it runs
         self.was_loaded = False  # the script has called load_state()
         self.counted: int | None = None  # Accelerate's step when the present batch began, until its backward pass
+        self._window: Window | None = None  # with per-worker batches and accumulation
         self._loaders: dict[int, tuple[Any, MicroBatchLoader]] = {}  # by the id of the script's
         self._order: dict[str, Any] = {}
         self._first_loaders: list[Any] = []
@@ -69,6 +73,8 @@ class CustomLoops:
             names = names - {path[-1] for path in fingerprints(frame).keys() - start.values.keys() if len(path) == 2}
         self.was_loaded = decide(LOADS, self.was_loaded)
         self.training = training = Training(run, frame)
+        if training.ranks > 1 and accelerator.gradient_accumulation_steps > 1:
+            self._window = Window(training, self._place_in_window)
         training.main_statements.framework_objects = lambda: [
             accelerator,
             *accelerator._optimizers,
@@ -181,14 +187,23 @@ class CustomLoops:
         if not self.epochs.are_counted:
             self._order["first"] = 0
         self.epochs.other_loops.begin_epoch(epoch)
-        return CustomLoop(
-            self.training,
+        make = partial(AccumulatingLoop, self._window) if self._window else partial(CustomLoop, self.training)
+        return make(
             self._loader_for(loader),
             str(known.index(id(loader))) if id(loader) in known else "later",
             joins_within=self._counts_steps(reader) and not self._unrestored.has_new_iterators,
             loss_factor=self._accelerator.gradient_accumulation_steps,
             continues=not self.epochs.are_counted and self.training.state.has_begun_loop,
         )
+
+    def _place_in_window(self) -> tuple[int, bool]:
+        """Return the present batch's index in its optimizer step, and whether its gradient need not be exchanged."""
+        assert self.loop is not None
+        assert self.counted is not None
+        accelerator, state = self._accelerator, self._accelerator.gradient_state
+        index, is_even = self.counted % state.num_steps, accelerator.even_batches and state.sync_with_dataloader
+        is_last = index + 1 == state.num_steps or self.loop.is_last
+        return index, is_even and not (is_last or state.plugin_kwargs.get("sync_each_batch"))
 
     def _counts_steps(self, reader: Reader) -> bool:
         """Return whether the script takes its batches one by one, in loops whose positions are part of the state."""
@@ -245,6 +260,7 @@ class CustomLoops:
         one = self._accelerator
         counts = {"step": one.step, "synced": one.sync_gradients, "saved": one.project_configuration.iteration}
         epochs = self.epochs
+        counts |= {} if self._window is None else {"window": self._window.state_dict()}
         return counts | {
             "loop": epochs.outer_name,
             "ranges": epochs.positions.state(has_ended=epochs.has_ended),
@@ -258,6 +274,8 @@ class CustomLoops:
         one.step, one.sync_gradients = saved["step"], saved["synced"]
         one.project_configuration.iteration = saved["saved"]
         self._has_arrived = True
+        if self._window is not None and "window" in saved:
+            self._window.load_state_dict(saved["window"])
         if "ranges" in saved:
             self.epochs.outer_name = saved["loop"]
             self.epochs.positions.load(saved["ranges"])

@@ -141,6 +141,7 @@ class MainStatements:
         self.log_position: Callable[[], int] = int
         self.at_log_position: Callable[[int | None], AbstractContextManager[object]] = nullcontext
         self.is_repeating = self.is_in_trial = False
+        self.reached = 0  # how often this process has come to a watched or traced site
         self._at: dict[tuple[str, int], Site] = {}  # the watched and the traced sites, by file and line
         self._lines = LineEvents((), (), self.note)
         self._noted: list[_Noted] = []
@@ -201,7 +202,7 @@ class MainStatements:
             or self._asked_at.setdefault(site, frame.f_lasti) != frame.f_lasti
         ):
             return
-        duty = self._journal.next_duty(str(site))
+        duty, self.reached = self._journal.next_duty(str(site)), self.reached + 1
         if self._session.is_main:
             if site.statement is not None and self._lines.can_trace:  # neither a debugger nor another site traces
                 self._enter(duty)

@@ -31,8 +31,10 @@ from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
 from orch_runtime.worker.internals.split_by_rank import splits_made
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
+from orch_runtime.worker.loops.accumulation import StepInputs
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage
+from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
 from orch_runtime.worker.outputs.open_writers import open_for_writing
 from orch_runtime.worker.refusals import declare_processes

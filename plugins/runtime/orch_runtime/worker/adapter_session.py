@@ -19,6 +19,7 @@ from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.local import slurm_allocation, user_signals
 from orch_runtime.protocol.leader.decisions import REQUEUE
 from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.accumulation import Accumulation
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
 from orch_runtime.worker.loops.step_loop import StepLoop
@@ -52,6 +53,7 @@ class AdapterSession:
         warn_once: Prints warnings about the environment, each once and only in the main worker.
         at_script_end: The functions to call if the script ends without an exception. An adapter may append to it.
         step_loop: The operations for a script whose loop counts steps instead of epochs.
+        accumulation: The operations for steps that keep their gradients local.
     """
 
     def __init__(self, session: Session) -> None:
@@ -62,7 +64,7 @@ class AdapterSession:
         self.outputs, self.warn_once = session.outputs, session.warn_once
         self._session, self._steps = session, session.steps
         self._position, self._batch_loop = session.loops.position, session.loops.batch_loop
-        self.step_loop = StepLoop(self._batch_loop, self.decisions)
+        self.step_loop, self.accumulation = StepLoop(self._batch_loop, self.decisions), Accumulation(self._batch_loop)
 
     # ---------------------------------------------------------------- the set-up
 

@@ -58,9 +58,9 @@ class GradientBuckets:
             self._dtypes, self.layout = dtypes, self.layout.with_dtypes_of(parameters)
         self._rearrange(self.layout.buckets)
 
-    def rounds(self, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:
-        """Return new rounds for the buckets of the layout, followed by one coroutine's rounds for each of `others`."""
-        rounds, comm = self._rounds(self.layout, self.state), partial(self._comm, self.layout, self.state)
+    def rounds(self, layout: Layout, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:
+        """Return new rounds for the buckets of `layout`, followed by one coroutine's rounds for each of `others`."""
+        rounds, comm = self._rounds(layout, self.state), partial(self._comm, layout, self.state)
         return rounds + [
             BucketRounds(at, name, comm, shards=self.shards) for at, name in enumerate(others, len(rounds))
         ]

@@ -182,6 +182,10 @@ class GradientReducer:
             self.overlap.follow(self.layout)
         self._begin(step, global_step, sums=sums)
 
+    def leave_out_gradients(self) -> None:
+        """Give the open step no rounds for gradients. All members must call this, before they contribute to it."""
+        self._begin(self._open.step, self._open.global_step, layout=self.layout.covering(0))
+
     @property
     def start_buffers(self) -> BufferValues:
         """The model's buffers as they were when the open step began."""
@@ -544,7 +548,8 @@ class GradientReducer:
         """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
         if not isinstance(results, Results) or not present_buffers:
             return ()  # the only pass has already left the right values in them
-        rounds = results.rounds_of(len(self.layout.buckets))
+        assert self._open.layout is not None
+        rounds = results.rounds_of(len(self._open.layout.buckets))
         taken = self.buffer_layout.write(rounds, self.shards, self._start, present_buffers, replace)
         return tuple(taken) if self.shards > 1 else ()
 
@@ -632,7 +637,7 @@ class GradientReducer:
     def _all_rounds(self) -> tuple[OpenStep, ...]:
         return (self._open,) if self._extra is None else (self._open, self._extra)
 
-    def _begin(self, step: Step, global_step: GlobalStep, *, sums: bool = True) -> None:
+    def _begin(self, step: Step, global_step: GlobalStep, *, sums: bool = True, layout: Layout | None = None) -> None:
         for rounds in self._all_rounds:
             rounds.close()
         self._waiting = self._extra = None
@@ -640,7 +645,8 @@ class GradientReducer:
             self._open = OpenStep(step, global_step=global_step)
             return
         others = ["buffers"] * bool(self.buffer_layout.names) + ["carried"] * self._carries
-        self._open = OpenStep(step, self.layout, self._buckets.rounds(others), global_step)
+        layout = layout or self.layout
+        self._open = OpenStep(step, layout, self._buckets.rounds(layout, others), global_step)
 
     def _others(self, buffers: BufferValues, share: float, carried: Callable[[], Tensor] | None) -> Iterator[Reducer]:
         """Yield one shard's reduce functions for the model's `buffers` and for carried values."""

@@ -30,7 +30,8 @@ class Mistake(StrEnum):
     )
     EXCHANGES = (
         "the job exchanges gradients several times for each optimizer step, which multiplies its network traffic. To "
-        f"exchange them once, use one large batch with more --shards, or in a loop of your own run.steps(). {GUIDE}"
+        "exchange them once, use run.steps(), a large batch with more --shards, or Accelerate's accumulate() with "
+        f"--per-worker-batches. {GUIDE}"
     )
 
 

@@ -12,6 +12,7 @@ A loop that may need a replay is checked before its first step: if it cannot be 
 import __future__
 
 import ast
+import copy
 import inspect
 import linecache
 import threading
@@ -101,6 +102,13 @@ class Body:
             self._before = {name: known[name] for name in self._handed_on if name in known}
         self._attributes = self._reached.now(known)
 
+    def for_later(self) -> "Body":
+        """Return a copy whose `run` repeats the present iteration, also during a later one."""
+        later, pair = copy.copy(self), _pair(self.loop.target)
+        counters = _stored([self.loop.target if pair is None else pair[0]]) if self.counted else ()
+        later._before = {**self._before, **frame_variables.seen(self.frame, counters)}
+        return later
+
     @cached_property
     def _first_part(self) -> list[ast.stmt]:
         """The statements that a replay runs: up to the `backward` call, or the whole body if it has no such call."""
@@ -150,11 +158,12 @@ class Body:
         known = frame_variables.variables(self.frame)
         item = data
         if self.counted and not _pair(self.loop.target):
-            item = (known[self.loop.target.id][0], data)  # type: ignore[attr-defined]  # the only other kind of target
+            name = self.loop.target.id  # type: ignore[attr-defined]  # the only other kind of target
+            item = (self._before.get(name, known[name])[0], data)
         shared, is_module = self.frame.f_globals, isinstance(self.scope, ast.Module)
         changed = self._changed_globals
         before = {name: shared[name] for name in changed if name in shared}
-        attributes = self._reached.before_replay(frame_variables.seen(self.frame, self._needed))
+        attributes = self._reached.before_replay(frame_variables.seen(self.frame, self._needed), self._attributes)
         begins_with = {**self._before, **values}
         for name in self._handed_on - begins_with.keys():  # unset when the iteration began
             known.pop(name, None)

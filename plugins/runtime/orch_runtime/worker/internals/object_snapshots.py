@@ -90,15 +90,15 @@ class ReachableObjects:
 
     def now(self, known: Mapping[str, Any]) -> ObjectSnapshot:
         """Take the snapshot for the start of an iteration. `known` has the variables at which the paths start."""
-        self._latest = self._take(known, _EACH_ITERATION)
+        self._latest = self._take(known, _EACH_ITERATION, self._latest)
         return self._latest
 
-    def before_replay(self, known: Mapping[str, Any]) -> ObjectSnapshot:
-        """Take the snapshot that is restored after a replay."""
-        return self._take(known, _REPLAY)
+    def before_replay(self, known: Mapping[str, Any], start: ObjectSnapshot | None = None) -> ObjectSnapshot:
+        """Take the snapshot that is restored after a replay which begins from `start`, by default the latest one."""
+        return self._take(known, _REPLAY, start or self._latest)
 
-    def _take(self, known: Mapping[str, Any], limits: _Limits) -> ObjectSnapshot:
-        snapshot, earlier = ObjectSnapshot(), self._latest.parts
+    def _take(self, known: Mapping[str, Any], limits: _Limits, before: ObjectSnapshot) -> ObjectSnapshot:
+        snapshot, earlier = ObjectSnapshot(), before.parts
         parts, room, is_thorough = snapshot.parts, limits.total_bytes, limits is _REPLAY
         waiting = self._named(known)
         if is_thorough:  # everything that restoring the first snapshot overwrites, even if no longer reachable

@@ -11,6 +11,7 @@ from orch_runtime.tested_versions import Needs, admit, missing
 from orch_runtime.worker.internals import frame_variables, loop_exit
 
 OF_TORCH = (
+    "_C.DisableTorchFunctionSubclass "
     "_C._AutoDispatchBelowADInplaceOrView _C._DisableTorchDispatch _C._current_graph_task_id _C._set_grad_enabled "
     "_foreach_add_ _foreach_copy_ _foreach_mul_ _foreach_norm _foreach_zero_ "
     "_utils._flatten_dense_tensors _utils._unflatten_dense_tensors Tensor._version serialization._open_zipfile_writer "

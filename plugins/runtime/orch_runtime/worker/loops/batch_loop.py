@@ -295,7 +295,7 @@ class BatchLoop:
         recorded = logged if norm is None else logged | {GRADIENT_NORM: norm}
         steps.curves.step(GlobalStep(steps.global_step - 1), recorded, leads=bool(steps.is_first))
         steps.report_post_backward()
-        if steps.is_first and steps.cursor.shards > 1 and self.context.spec.workers > 1:
+        if steps.is_first and steps.had_gradient and min(steps.cursor.shards, self.context.spec.workers) > 1:
             self.context.mistakes.end_step(steps.guard.report, has_optimized=steps.gradients.stepped)
         self._watch.end_step(
             leads=bool(steps.is_first),

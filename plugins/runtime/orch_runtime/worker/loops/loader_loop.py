@@ -150,10 +150,10 @@ class LoaderLoop:
             self._check_order()
             left = self._steps.gradients.take()
             self._compute(iteration, lambda: None)
-            if self._steps.had_gradient:
+            if self._had_backward:
                 self._stage = IterationStage.LATE  # for the code after the backward pass
                 return iteration.begin_late(left)
-            self._steps.gradients.put(left)
+            self._steps.gradients.add(left)  # the step may have exchanged the sums of earlier ones
         self._stage = IterationStage.OVER
         batch = next(self._batches)
         self._iteration = iteration = Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
@@ -162,6 +162,11 @@ class LoaderLoop:
             code, lines = (None, range(0)) if self._body is None else (self._body.frame.f_code, self._body.lines)
             self._batch_loop.begin_early_pass(partial(_has_raised, code, lines))
         return iteration.begin()
+
+    @property
+    def _had_backward(self) -> bool:
+        """Whether the script has run a backward pass for any shard of the step that was just applied."""
+        return self._steps.had_gradient
 
     def _count(self, frame: FrameType) -> None:
         """Set an enumerate() or progress bar around the loader to the batch's index, for example after a late join."""

@@ -80,6 +80,7 @@ class History:
     outer: dict[str, float] = field(default_factory=dict)  # logged by its post-backward code
     stream: Progress | None = None  # the progress of the newest loop over a stream
     guard: GuardRecord = field(default_factory=GuardRecord)
+    accumulates: bool = False  # the members have gradients that no snapshot has; see `loops/accumulation.py`
 
     @classmethod
     def first(cls, shards: int) -> "History":

@@ -110,6 +110,8 @@ class Snapshot:
         }
         if guard := msgspec.to_builtins(history.guard):
             header["guard"] = guard
+        if history.accumulates:
+            header["accumulates"] = True
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
 
     @classmethod
@@ -135,6 +137,7 @@ class Snapshot:
                 {str(name): float(value) for name, value in raw["outer"].items()},
                 msgspec.convert(raw.get("stream"), Progress | None),
                 guard=msgspec.convert(raw.get("guard", {}), GuardRecord),
+                accumulates=bool(raw.get("accumulates")),
             )
             return cls(
                 step,

@@ -39,6 +39,7 @@ from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.buffer_pool import release_free_memory
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues
 from orch_runtime.dataplane.wire.peer_group import WAIT_NS, WAITS_LIMIT
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import Writers, alone
@@ -172,14 +173,13 @@ class StepDriver:
 
     @property
     def had_gradient(self) -> bool:
-        """Whether any shard of the last applied step had a gradient."""
-        decision = self._state.reducer.decision
-        return decision is not None and bool(decision.presence)
+        """Whether any shard of the last applied training step had a gradient."""
+        return self._end.had_gradient
 
     @property
     def over(self) -> str:
-        """The reason why training is over, or "" if it is not."""
-        return self._stepper.over
+        """The reason why training is over, or "" if it is not. After a local step it goes on until an exchange."""
+        return "" if self.history.accumulates else self._stepper.over
 
     @property
     def cost(self) -> int:
@@ -195,6 +195,15 @@ class StepDriver:
     def is_mean(self) -> bool:
         """Whether the sync strategy computes a plain mean."""
         return self._state.reducer.strategy.is_mean
+
+    @property
+    def has_owners(self) -> bool:
+        return bool(self._state.owners.names)
+
+    @property
+    def start_buffers(self) -> BufferValues:
+        """The model's buffers as they were when the open step began."""
+        return self._state.reducer.start_buffers
 
     @property
     def members(self) -> int:
@@ -321,6 +330,8 @@ class StepDriver:
             self.stop_wanted = True
         if not wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
             return False
+        if self.history.accumulates:  # the barrier carries the wish, and training ends with the next exchange
+            return False
         if self._ranks.decided("run.stop()", lambda: self._stepper.requests.end_at is not None):
             return False
         self._bridge.tell_now(stops=self.applied)
@@ -357,7 +368,8 @@ class StepDriver:
         cursor = self._align(Place.BEFORE_STEP, cursor)
         state.move_to(cursor)
         with self._bridge as stepper:
-            stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip, starts_epoch=cursor.is_epoch_start)
+            may_end = not (cursor.trip or state.history.accumulates)
+            stepper.begin(entrance=state.is_joinable, may_end=may_end, starts_epoch=cursor.is_epoch_start)
         while isinstance(task := self._run_between_steps(), Open):
             step, results = task.step, task.results
             state.install()
@@ -406,6 +418,7 @@ class StepDriver:
         if whole and self.history.irregular:
             return
         if over and (self.over or not whole):
+            self.history.accumulates = False
             ended_in = self._stepper.last_step.ended_in
             self._checkpoints.stop(ended_in, lambda: replace(self._state.snapshot(cursor), over=""))
             self._keep_last_state()
@@ -547,6 +560,12 @@ class StepDriver:
         if self._prepared.buffers:
             self._state.reducer.restore_buffers(self._prepared.buffer_tensors(), self._prepared.put_buffer)
 
+    def accumulate(self, micro_batches: int, *, is_local: bool) -> None:
+        """Set how many micro-batches each pass of the open step adds up, and whether their gradients stay here."""
+        self.work.micro_batches, self.work.is_local = micro_batches, is_local
+        if is_local:
+            self._state.reducer.leave_out_gradients()
+
     def enter(self) -> None:
         """Enter the open step, when the script's inner loop begins.
 
@@ -662,8 +681,10 @@ class StepDriver:
         if self.work.task.rehearsal:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
+        measured = self.guard.measure(grads, self.work.micro_batches)
+        if self.work.is_local:
+            grads = [None] * len(grads)
         release = partial(self.gradients.release, grads)
-        measured = self.guard.measure(grads)
         self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release, measured)
         took_s = time.perf_counter() - self.work.began
         self.work.passes_s += took_s
@@ -812,6 +833,7 @@ class StepDriver:
         `cursor` is where the next batch would begin.
         """
         self.guard.end_training()
+        self.history.accumulates = False  # no step will need those gradients
         self._update_hold.wait()
         self.is_in_pass = False
         self.history.cursor = self._final_cursor = self._align(Place.END, cursor)

@@ -58,6 +58,8 @@ class StepWork:
     data_checksum: int = 0  # a checksum of some of what shard 0 has read, if it was read here
     rehearsed: bool = False  # shard 0 was read in a joiner's trial pass
     locate: Locate = lambda shard: ((), "no samples")  # for the guard
+    micro_batches: int = 1  # whose gradients each pass adds up, with those of earlier steps
+    is_local: bool = False  # the step exchanges no gradients
     passes: int = 0
     bytes_sent: int = 0
     waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
@@ -103,6 +105,7 @@ class StepEnd:
         self.slow_exchange = SlowExchange(state.reducer)
         self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
         self._guard = guard
+        self.had_gradient = False  # some shard of the newest training step
         self._warned_of_buffers = False
         self._makes_up = False  # a member has asked for a checkpoint in place of a missed one
 
@@ -218,7 +221,7 @@ class StepEnd:
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
                 stepper.read_other_data()
-        elif not self._spec.mixed_hardware:
+        elif not self._spec.mixed_hardware and work.micro_batches == 1:  # a trial pass lacks the earlier gradients
             self._state.exactness.compare(results)
 
     def _with_values(self, results: Decision) -> Results:
@@ -339,7 +342,7 @@ class StepEnd:
         A skipped step shows its own logged means, but adds nothing to those over several steps.
         """
         state, reducer, before, totals = self._state, self._state.reducer, self._state.cursor, results.totals
-        means = means_of(totals)
+        means, self.had_gradient = means_of(totals), bool(results.presence)
         state.history.cursor = before.after_iteration()
         self._bridge.applied(means, state.cursor)
         state.history.means, state.history.outer = means, results.sync_means

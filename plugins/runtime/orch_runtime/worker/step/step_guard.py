@@ -130,8 +130,11 @@ class StepGuard:
 
     # ---------------------------------------------------------------- after a pass
 
-    def measure(self, gradients: Sequence[Tensor | None]) -> Measurement | None:
-        """Start to measure a pass's gradients. Return a function that reads the results, or None without a guard."""
+    def measure(self, gradients: Sequence[Tensor | None], summed: int = 1) -> Measurement | None:
+        """Start to measure a pass's gradients. Return a function that reads the results, or None without a guard.
+
+        If they are the sum of the gradients of `summed` steps, the norm is that of their mean.
+        """
         if self._guard is None:
             return None
         began = time.perf_counter()
@@ -142,10 +145,10 @@ class StepGuard:
             began = time.perf_counter()
             values = {name: float(copy.read()[0]) for name, copy in own.items()}
             if scale is None:
-                values[SQUARES] = sum_of_squares(norms.read())
+                values[SQUARES] = sum_of_squares(norms.read()) / summed**2
             else:
                 factor = scale.read()[0] or math.nan  # a scale that has fallen to 0 counts as an overflow
-                values[SCALED_SQUARES] = sum_of_squares(norm / factor for norm in norms.read())
+                values[SCALED_SQUARES] = sum_of_squares(norm / factor for norm in norms.read()) / summed**2
             self.spent_s += time.perf_counter() - began
             return values
 

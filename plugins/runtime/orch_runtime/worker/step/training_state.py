@@ -185,12 +185,12 @@ class TrainingState:
         """Whether a joiner could continue from the current position.
 
         Between two steps on the same batch it would lack what the script has computed since the first one, and within
-        an irregular epoch its own counters would be wrong.
+        an irregular epoch its own counters would be wrong. After a local step it would lack the members' gradients.
         """
         return self.is_joinable_at(self.cursor)
 
     def is_joinable_at(self, cursor: Cursor) -> bool:
-        return cursor.is_epoch_start or not (cursor.trip or self.history.irregular)
+        return not self.history.accumulates and (cursor.is_epoch_start or not (cursor.trip or self.history.irregular))
 
     @property
     def _hardware(self) -> int:

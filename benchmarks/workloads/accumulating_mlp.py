@@ -1,0 +1,146 @@
+"""A perceptron with 8 million parameters that accumulates eight micro-batches on each of two ranks.
+
+    accumulating_mlp.py own|accelerate|trainer|lightning STEPS
+
+`own` uses DistributedDataParallel with `no_sync` under torchrun, and `run.steps` under orch. The second rank writes
+result.json: the bytes that its host has sent and the seconds, for each optimizer step, and its peak memory.
+"""
+
+import contextlib
+import json
+import os
+import re
+import statistics
+import sys
+import time
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+RANKS, EVERY, MICRO, WIDTH = 2, 8, 64, 2048
+WARM = 6  # optimizer steps, which include the first trials of the adapters
+FORM, STEPS = sys.argv[1], WARM + int(sys.argv[2])
+marks: list[tuple[int, float]] = []
+
+
+class Net(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.ReLU(), nn.Linear(WIDTH, WIDTH))
+
+    def forward(self, x: Tensor) -> dict[str, Tensor]:
+        return {"loss": (self.layers(x) - x).square().mean()}
+
+
+class Rows(torch.utils.data.Dataset[dict[str, Tensor]]):
+    def __init__(self) -> None:
+        self.rows = torch.randn(1009, WIDTH)
+
+    def __len__(self) -> int:
+        return RANKS * EVERY * MICRO * STEPS
+
+    def __getitem__(self, index: int) -> dict[str, Tensor]:
+        return {"x": self.rows[index % len(self.rows)]}
+
+
+def mark() -> None:
+    """Note the end of an optimizer step."""
+    table = Path("/proc/net/dev").read_text()
+    marks.append((int(table.partition("eth0:")[2].split()[8]), time.monotonic()))
+    if len(marks) == STEPS and os.environ["RANK"] == "1":
+        steps = [*pairwise(marks[WARM - 1 :])]
+        peak = re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
+        result = {
+            "bytes": statistics.mean(after[0] - before[0] for before, after in steps),
+            "seconds": statistics.median(after[1] - before[1] for before, after in steps),
+            "memory": 1024 * int(peak[1]) if peak else 0,
+        }
+        Path("result.json").write_text(json.dumps(result))
+
+
+def own(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
+    def batch(index: int) -> Tensor:
+        return torch.stack([rows[index * MICRO + row]["x"] for row in range(MICRO)])
+
+    if "ORCH_WORKER" in os.environ:
+        import orch_core as orch
+
+        run = orch.init()
+        run.prepare(model, optimizer)
+        for step in run.steps(STEPS, micro_batches=RANKS * EVERY):
+            for index in step:
+                (model(batch(index))["loss"] / (RANKS * EVERY)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            mark()
+        return
+    torch.distributed.init_process_group("gloo")
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    for number in range(1, STEPS * EVERY + 1):
+        with wrapped.no_sync() if number % EVERY else contextlib.nullcontext():
+            (wrapped(batch(RANKS * number + torch.distributed.get_rank()))["loss"] / EVERY).backward()
+        if number % EVERY == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            mark()
+    torch.distributed.barrier()
+
+
+def accelerate(model: Any, rows: Rows, optimizer: Any) -> None:
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(gradient_accumulation_steps=EVERY, cpu=True)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, torch.utils.data.DataLoader(rows, MICRO))
+    for _ in range(1):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                mark()
+    accelerator.wait_for_everyone()
+
+
+def trainer(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    class Marks(TrainerCallback):
+        def on_step_end(self, *_: Any, **__: Any) -> None:
+            mark()
+
+    quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no", "use_cpu": True}
+    sizes: dict[str, Any] = {"per_device_train_batch_size": MICRO, "gradient_accumulation_steps": EVERY}
+    arguments = TrainingArguments("out", max_steps=STEPS, ddp_find_unused_parameters=False, **sizes, **quiet)
+    Trainer(model, arguments, train_dataset=rows, callbacks=[Marks()], optimizers=(optimizer, None)).train()
+
+
+def lightning(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.model = model
+
+        def training_step(self, batch: dict[str, Tensor]) -> Any:
+            return self.model(**batch)["loss"]
+
+        def on_before_optimizer_step(self, optimizer: Any) -> None:
+            mark()
+
+        def configure_optimizers(self) -> torch.optim.Optimizer:
+            return optimizer
+
+    options: dict[str, Any] = {"accelerator": "cpu", "devices": 1, "num_nodes": RANKS, "strategy": "ddp"}
+    fitter = lightning.Trainer(max_steps=STEPS, accumulate_grad_batches=EVERY, barebones=True, **options)
+    fitter.fit(Module(), torch.utils.data.DataLoader(rows, MICRO))
+
+
+torch.manual_seed(0)
+net = Net()
+loops = {"own": own, "accelerate": accelerate, "trainer": trainer, "lightning": lightning}
+loops[FORM](net, Rows(), torch.optim.SGD(net.parameters(), lr=0.01))

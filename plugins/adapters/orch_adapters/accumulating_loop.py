@@ -1,0 +1,278 @@
+"""A script's own loop that exchanges gradients once for each optimizer step, as DDP does under `no_sync`.
+
+Every batch stays a step, so the script sees the losses and totals of all ranks after each backward pass. But within a
+*window*, the batches of one optimizer step, each worker keeps the gradients of its shards and adds to them. The
+window's last step exchanges the sums. See :mod:`orch_runtime.worker.loops.accumulation`.
+
+A worker that lacks a shard's sum replays the loop's body for the earlier batches, with the variables that it had then,
+and compares each loss with the one that the job has seen. Each loop's first window still exchanges every gradient. It
+tests that such a replay works, and that within a window the script leaves `.grad` and the weights alone, and has no
+code for the main worker only.
+"""
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters.custom_loop import CustomLoop
+from orch_adapters.micro_batches import IndexedMicroBatches
+from orch_adapters.outcomes import Piece
+from orch_adapters.shown_gradients import Gradients, ShownGradients, Use
+from orch_adapters.training import MicroBatchLoader, Training
+from orch_core.contracts.errors import LoopError
+from orch_core.contracts.ids import Shard
+from orch_runtime.api.training import Body, Iteration, IterationStage, Passes, StepInputs
+
+SLOW = "gradients are exchanged after every batch, and not once per optimizer step, because "
+EVERY_BATCH = "give Accelerate GradientAccumulationPlugin(num_steps=..., sync_each_batch=True), and resume"
+OTHER_LOSS = "a batch gives another loss when it is computed again later in its optimizer step"
+BREAKS = "the script leaves its loop within an optimizer step"
+LOST_SUMS = "the job had ended within an optimizer step, whose first gradients are lost, so the weights may differ"
+
+
+@dataclass(frozen=True, slots=True)
+class _Earlier:
+    """A step of the open window."""
+
+    inputs: StepInputs
+    body: Body
+    losses: Sequence[float | None]  # by shard; None if the script has skipped its batch
+
+
+class Window:
+    """The steps since the last exchange of gradients, and this worker's sums. It outlives a loop that ends early.
+
+    Attributes:
+        place: Returns the present batch's index in its window, and whether the framework will accumulate further.
+        site: The name of the loop in which the window has begun.
+        sums: The gradients of this worker's shards, each with the number of steps that it covers.
+    """
+
+    def __init__(self, training: Training, place: Callable[[], tuple[int, bool]]) -> None:
+        self.training, self.place, self.site = training, place, ""
+        self.steps: list[_Earlier] = []
+        self.sums: dict[Shard, tuple[int, Gradients]] = {}
+        self._session = training.session
+        self._obstacles: dict[str, str] = {}  # by site
+        self._shown: ShownGradients | None = None
+        self._outside: Gradients = []  # what `.grad` had before it showed a sum
+        self._marks: dict[str, object] = {}  # while a window is tested
+        self._has_lost_sums = False
+        self._session.at_script_end.append(self._check_end)
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why the loop exchanges every gradient, "" if it does not, or None until its first window has shown that."""
+        return self._obstacles.get(self.site)
+
+    def close(self, obstacle: str | None = None) -> None:
+        """Forget the steps, and record what they have shown about their loop, if anything."""
+        self.steps, self.sums = [], {}
+        self._session.accumulation.is_open = False
+        if obstacle is not None:
+            self._obstacles[self.site] = obstacle
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"obstacles": {**self._obstacles}, "has_sums": bool(self.steps) and self.obstacle == ""}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from a state. Only the last checkpoint of a finished job can be from within a window."""
+        self._obstacles, self.steps, self.sums = {**saved["obstacles"]}, [], {}
+        self._has_lost_sums = saved["has_sums"]
+
+    def show(self) -> None:
+        """Let the script see one shard's sum in `.grad`, as a rank of DDP would. In a test, it sees the mean."""
+        session = self._session
+        if self._has_lost_sums and session.is_in_step:
+            session.warn(LOST_SUMS)
+        if not self.steps:
+            return
+        shown = self._outside = session.take_gradients()
+        if self.obstacle is None:
+            self._outside, self._marks = [], self._read_marks()
+        elif self.sums:
+            *_, (_, shown) = self.sums.values()  # the newest is on the device
+        else:
+            shown = [torch.zeros_like(one) if one.requires_grad else None for one in session.prepared.parameters]
+        self._shown = ShownGradients(session.prepared.parameters, shown)
+
+    def hide(self) -> None:
+        """Undo :meth:`show`, and react to whatever the script has done meanwhile that a local step cannot allow."""
+        session, shown, outside = self._session, self._shown, self._outside
+        if shown is None:
+            return
+        self._shown, self._outside, use = None, [], shown.end()
+        what = "steps its optimizer" if session.accumulation.has_optimized else use.value
+        if self.obstacle is None:
+            changed = (name for name, mark in self._read_marks().items() if mark != self._marks[name])
+            if what := what or next(changed, ""):
+                self.close(f"the script {what} while Accelerate accumulates")
+        elif what in (Use.NONE.value, Use.READ.value):
+            session.put_gradients(outside)
+            if what:
+                session.warn(f"the script reads .grad while Accelerate accumulates, and sees one rank's: {EVERY_BATCH}")
+        elif what == Use.CLEARED.value:
+            self.steps, self.sums = [], {}
+        else:
+            raise LoopError(
+                f"the script {what} while Accelerate accumulates, which it did not do in its first optimizer step: "
+                f"{EVERY_BATCH}"
+            )
+
+    def _read_marks(self) -> dict[str, object]:
+        """Return values that change when the script does what their keys say."""
+        versions = [parameter._version for parameter in self._session.prepared.parameters]
+        return {"changes weights": versions, "has code for the main process": self.training.main_statements.reached}
+
+    def _check_end(self) -> None:
+        if self._shown is not None and self._session.accumulation.has_optimized:
+            self.hide()
+
+
+class AccumulatingLoop(CustomLoop):
+    """A :class:`CustomLoop` with per-worker batches whose windows exchange their gradients once."""
+
+    def __init__(self, window: Window, loader: MicroBatchLoader, name: str, **options: Any) -> None:
+        super().__init__(window.training, loader, name, **options)
+        self._window, self._accumulation = window, window.training.session.accumulation
+        self._inputs: StepInputs | None = None  # of the present step, if it may be repeated
+        self._is_local = self._has_sums = False  # of that step
+        self._sum: Gradients | None = None  # to which the next backward pass adds
+        self._runs_backward = True
+        self._follows_break = bool(window.steps)
+
+    def __next__(self) -> Any:
+        window = self._window
+        self._act(window.hide)
+        try:
+            data = self._advance(sys._getframe(1))
+            if self._stage is not IterationStage.LATE:
+                window.site = window.site if window.steps else self._training.site
+                may_repeat = not window.obstacle and isinstance(self._micro_batches, IndexedMicroBatches)
+                earlier = window.steps[-1].inputs if window.steps else None
+                self._inputs = self._accumulation.inputs(earlier) if may_repeat else None
+            return data
+        finally:
+            window.show()
+
+    def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
+        def add() -> None:
+            self._put_sum()
+            if self._runs_backward:
+                run()
+
+        if self._stage not in (IterationStage.PASS, IterationStage.LATE):
+            super().backward(loss, add)
+            return
+        self._act(self._window.hide)
+        super().backward(loss, add)
+        self._window.show()
+
+    @property
+    def _had_backward(self) -> bool:
+        if self._is_local or self._has_sums:  # so the exchanged gradients do not show it
+            return any(loss is not None for loss in self._training.losses)
+        return super()._had_backward
+
+    # ---------------------------------------------------------------- a step
+
+    def _compute(self, trip: Iteration, run: Callable[[], None]) -> None:
+        window, accumulation = self._window, self._accumulation
+        index, continues = window.place()
+        if continues and (why := window.obstacle or self._why_every_batch()):
+            self._training.warn(SLOW + why)
+            continues = False
+        is_tested = window.obstacle is None and continues and index == len(window.steps)
+        self._is_local = window.obstacle == "" and continues
+        self._has_sums = window.obstacle == "" and bool(window.steps)
+        accumulation.announce(1 + len(window.steps) * self._has_sums, is_local=self._is_local)
+        assert self._body is not None
+        body = self._body.for_later() if self._is_local or is_tested else None
+        super()._compute(trip, run)
+        if body is not None:
+            assert self._inputs is not None
+            window.steps.append(_Earlier(self._inputs, body, self._training.losses))
+            window.sums = {shard: one for shard, one in window.sums.items() if one[0] == len(window.steps)}
+            accumulation.is_open = True
+        elif self._follows_break:
+            window.close(BREAKS)
+        elif window.obstacle is None and window.steps:
+            self._conclude_test(index)
+        else:
+            window.close()
+        self._follows_break = False
+
+    def _why_every_batch(self) -> str:
+        """Return why the present step cannot be local, whatever the script does, or ""."""
+        if self._follows_break:
+            return BREAKS
+        return "the data are a stream" if self._inputs is None else self._accumulation.obstacle
+
+    def _conclude_test(self, index: int) -> None:
+        """End the job's first window, whose last step has the `index`, by repeating its first batch."""
+        window, first = self._window, self._window.steps[0]
+
+        def repeats() -> bool:
+            session, self._runs_backward = self._training.session, False
+            gradients, buffers = session.take_gradients(), self._accumulation.copy_buffers(first.inputs)
+            try:
+                return first.losses[0] is not None and self._repeat(first, Shard(0))
+            finally:
+                self._runs_backward = True
+                self._accumulation.put_buffers(buffers)
+                session.put_gradients(gradients)
+
+        if index != len(window.steps):
+            window.close("the script does not train every batch within accelerator.accumulate()")
+        else:
+            window.close("" if self._training.run.once(repeats) else OTHER_LOSS)
+
+    # ---------------------------------------------------------------- a pass
+
+    def _can_use_own_pass(self, shard: Shard) -> bool:
+        return not self._has_sums or self._window.sums.get(shard, (0, []))[0] == len(self._window.steps)
+
+    def _begin_pass(self, shard: Shard) -> None:
+        """Take the shard's sum, or compute it again."""
+        count, self._sum = self._window.sums.pop(shard, (0, None))
+        for _, gradients in self._window.sums.values():
+            self._accumulation.make_room(gradients)
+        if not self._has_sums or self._accumulation.is_rehearsal:
+            self._sum = None
+            return
+        if count == len(self._window.steps):
+            return
+        session, self._sum = self._training.session, None
+        for earlier in self._window.steps:
+            session.report_activity(f"repeating step {earlier.inputs.step} of shard {shard}", in_trial=True)
+            if not self._repeat(earlier, shard):
+                self._accumulation.mark_inexact(OTHER_LOSS)
+                session.warn(f"{OTHER_LOSS}, so the weights differ from those without a failure: {EVERY_BATCH}")
+            self._sum = session.take_gradients()
+
+    def _end_pass(self, passes: Passes, shard: Shard) -> None:
+        self._put_sum()  # if the script has skipped this batch
+        passes.end()
+        if self._is_local and not self._accumulation.is_rehearsal:
+            self._window.sums[shard] = len(self._window.steps) + 1, self._training.session.take_gradients()
+
+    def _repeat(self, earlier: _Earlier, shard: Shard) -> bool:
+        """Replay the loop's body for a shard of an earlier step, and return whether that gives the same loss."""
+        present, self._body = self._body, earlier.body
+        try:
+            with self._accumulation.repeating(earlier.inputs, shard) as data:
+                outcome = self._replay(Piece(data, 0, {}), is_trial=True)
+                self._put_sum()
+        finally:
+            self._body = present
+        return repr(outcome.loss) == repr(earlier.losses[shard])  # which holds for NaN too
+
+    def _put_sum(self) -> None:
+        """Put the sum into `.grad` only now, because a replay may begin with `zero_grad()`."""
+        gradients, self._sum = self._sum, None
+        if gradients is not None:
+            self._accumulation.put_sum(gradients)

@@ -1,0 +1,129 @@
+"""The runtime's part in gradient accumulation without an exchange, for an adapter whose every micro-batch is a step.
+
+A *local step* exchanges buffers, logged and carried values as usual, but no gradients. The adapter adds those up for
+each shard, and contributes the sums in a later step. They are in no snapshot, so a state between such steps is treated
+like one between two steps on the same batch: no worker starts from it, and the job neither pauses nor ends there.
+A worker that takes over a shard computes that shard's earlier passes again.
+"""
+
+import copy
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.guard import DEFAULT_GUARD
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues
+from orch_runtime.dataplane.tensors.side_stream import has_room
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.batch_loop import BatchLoop
+from orch_runtime.worker.seeds import pass_seed, seed_all
+
+
+@dataclass(frozen=True, slots=True)
+class StepInputs:
+    """What the passes of a step start from, apart from the weights and the script's own objects."""
+
+    step: GlobalStep
+    loader: Loader  # a shallow copy, which keeps its epoch's order
+    start: int
+    buffers: BufferValues
+    requires_grad: Sequence[bool]
+
+
+class Accumulation:
+    """The operations on a worker's steps that an adapter needs for local steps. All members must use them alike."""
+
+    def __init__(self, batch_loop: BatchLoop) -> None:
+        self._context, self._steps = batch_loop.context, batch_loop.context.steps
+
+    @property
+    def obstacle(self) -> str:
+        """The option of this job that needs the mean gradient of every step, or ""."""
+        spec = self._context.spec
+        if not self._steps.is_mean or self._steps.has_owners:
+            return f"--sync {spec.sync} is not a plain mean"
+        if spec.skip_steps or spec.guard not in ("", DEFAULT_GUARD) or "skip" in spec.guard_options.values():
+            return "the guard or --skip-steps may skip a single batch"
+        return "the job has --mixed-hardware" * spec.mixed_hardware
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the next step depends on earlier ones in a way that the training state does not show."""
+        return self._steps.history.accumulates
+
+    @is_open.setter
+    def is_open(self, value: bool) -> None:
+        self._steps.history.accumulates = value
+
+    @property
+    def has_optimized(self) -> bool:
+        """Whether a prepared optimizer has stepped since the present batch began."""
+        return self._steps.gradients.stepped
+
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the present pass does not count, as in a joiner's trial or under `orch replay`."""
+        return self._steps.work.task is not None and self._steps.work.task.rehearsal
+
+    def announce(self, micro_batches: int, *, is_local: bool) -> None:
+        """Say how many micro-batches the open step's passes add up, and whether it is local. Call before its passes."""
+        self._steps.accumulate(micro_batches, is_local=is_local)
+
+    def inputs(self, earlier: StepInputs | None) -> StepInputs:
+        """Return the inputs of the open step, before any pass. Unchanged buffers share the memory of `earlier` ones."""
+        position = self._context.position
+        assert position.loader is not None
+        buffers = self._steps.start_buffers if earlier is None else self.copy_buffers(earlier)
+        trained = [parameter.requires_grad for parameter in self._context.prepared.parameters]
+        return StepInputs(self._steps.global_step, copy.copy(position.loader), position.start, buffers, trained)
+
+    @contextmanager
+    def repeating(self, inputs: StepInputs, shard: Shard) -> Iterator[Any]:
+        """Yield the samples of an earlier pass, and give `.grad`, the buffers and the generators their start values.
+
+        The present pass must be loaded again afterwards.
+        """
+        context, loader = self._context, inputs.loader
+        data = loader.load(loader.task(inputs.start, self._steps.cursor.shards, shard))
+        self.put_buffers(inputs.buffers)
+        seed_all(pass_seed(context.spec.seed, inputs.step, shard), context.generator)
+        pairs = zip(context.prepared.parameters, inputs.requires_grad, strict=True)
+        toggled = [parameter for parameter, was_trained in pairs if parameter.requires_grad != was_trained]
+        self._steps.gradients.begin_pass(lambda: None)
+        try:
+            _toggle(toggled)
+            yield data
+        finally:
+            _toggle(toggled)
+            self._steps.gradients.leave_pass()
+
+    def mark_inexact(self, why: str) -> None:
+        """Report that the weights now depend on which workers have computed them."""
+        self._steps.exactness.found = self._steps.exactness.found or why
+
+    def make_room(self, gradients: list[Tensor | None]) -> None:
+        """Move a sum that waits for another shard's pass to the host, if its device has little memory left."""
+        there = [one for one in gradients if one is not None and not one.is_cpu]
+        if there and not has_room(there[0].device, sum(one.nbytes for one in there)):
+            gradients[:] = [None if one is None else one.cpu() for one in gradients]
+
+    def put_sum(self, gradients: Sequence[Tensor | None]) -> None:
+        """Put a sum into `.grad`, on the parameters' devices."""
+        pairs = zip(gradients, self._context.prepared.parameters, strict=True)
+        self._steps.gradients.put([None if one is None else one.to(parameter.device) for one, parameter in pairs])
+
+    def put_buffers(self, values: BufferValues) -> None:
+        values.restore(self._context.prepared.buffer_tensors(), self._context.prepared.put_buffer)
+
+    def copy_buffers(self, earlier: StepInputs) -> BufferValues:
+        """Return the present values of the buffers. Unchanged ones share the memory of `earlier` ones."""
+        return earlier.buffers.after(self._context.prepared.buffer_tensors())
+
+
+def _toggle(parameters: Sequence[Tensor]) -> None:
+    for parameter in parameters:
+        parameter.requires_grad_(not parameter.requires_grad)
