@@ -108,7 +108,7 @@ def accelerate(model: Any, rows: Rows, optimizer: Any) -> None:
 def trainer(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    class Marks(TrainerCallback):
+    class Marks(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, *_: Any, **__: Any) -> None:
             mark()
 
@@ -121,7 +121,7 @@ def trainer(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
 def lightning(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
     import lightning
 
-    class Module(lightning.LightningModule):
+    class Module(lightning.LightningModule):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
             self.model = model

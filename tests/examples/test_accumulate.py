@@ -27,3 +27,12 @@ def test_a_death_and_a_resume_do_not_change_it(tmp_path):
     assert ended.code == 0, ended.output
     assert (ended.summary["resumed_at"] > 0, ended.summary["warnings"]) == (True, [])
     assert ended.summary["weights_sha256"] == plain.summary["weights_sha256"]
+
+
+@pytest.mark.live
+@pytest.mark.proves("orch status")
+def test_the_status_shows_where_the_time_of_a_step_goes(tmp_path):
+    with LiveJob(tmp_path, SCRIPT, "--steps", "1000000", workers=2, shards=2) as job:
+        status = job.wait("both workers' phases", lambda s: [bool(w["phases_ms"]) for w in s["workers"]] == [True] * 2)
+        assert all(ms > 0 for worker in status["workers"] for ms in worker["phases_ms"].values())
+        assert re.search(r"a step takes [\d.,]+ ms on w\d\.1: data [\d.,]+, forward", job.orch("status"))

@@ -24,6 +24,7 @@ class WorkerRow(TypedDict):
     pass_ms: float
     owned_bytes: NotRequired[int]
     other_pids: NotRequired[list[int]]
+    phases_ms: NotRequired[dict[str, float]]
 
 
 class HostRow(TypedDict):

@@ -85,3 +85,17 @@ def test_who_leads_tells_everything_that_was_logged_and_the_others_the_loss(monk
         watch.end_step(leads=leads, logged=logged, samples=4, bytes_sent=0, pass_s=0.0, waits=())
     told = Reader(ring._memory).take()
     assert [(one.loss, one.logged) for one in told] == [(1.0, (("accuracy", 0.5), ("lr", 0.1))), (1.0, ())]
+
+
+def test_the_phases_are_averaged_over_the_steps_since_the_last_report(monkeypatch):
+    clock, reports = [0], []
+    monkeypatch.setattr("orch_runtime.worker.step.stopwatch.perf_counter_ns", lambda: clock[0])
+    watch = Stopwatch(reports.append)
+    for step, sync_ms in enumerate((10, 900, 1100)):
+        watch.begin(Step(step))
+        clock[0] += 2 * 10**6
+        watch.enter(SYNC)
+        clock[0] += sync_ms * 10**6
+        watch.end_step(leads=True, logged={}, samples=4, bytes_sent=0, pass_s=0.0, waits=())
+        clock[0] += 7 * 10**6  # between two steps
+    assert [(one["optimizer"], one["sync"], one["data"]) for one in reports] == [(2, 10, 0), (2, 1000, 0)]

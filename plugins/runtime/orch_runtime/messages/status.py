@@ -99,6 +99,7 @@ class WorkerStatus:
     opened_evaluations: int = 0  # how many of the steps before `opened_step` had no gradients
     main_duties: MainDuties | None = None  # None until its script is ready
     proposals: tuple[tuple[str, str], ...] = ()  # proposed entries of `ClusterState.decisions` that are not decided yet
+    phases_ms: Mapping[str, float] = field(default_factory=dict)  # the mean time of each phase of its recent steps
 
     @property
     def global_step(self) -> GlobalStep:
@@ -227,6 +228,7 @@ class WorkerProgress:
     reached: tuple[WorkerId, ...] = ()  # as a waiting worker reports it: the workers that have answered it
     owned_bytes: int = 0  # of the parameters that it owns, where parameters have owners
     other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...; `pid` is that of local rank 0
+    phases_ms: Mapping[str, float] = field(default_factory=dict)  # see `WorkerStatus`
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The loops' reports to the job: that this worker is ready, what it computes, and that training has ended."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
@@ -93,6 +93,9 @@ class Reporter:
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
         self._outputs.advance()
+
+    def tell_phases(self, phases_ms: Mapping[str, float]) -> None:
+        self._bridge.tell(phases_ms=phases_ms)
 
     def epoch_stopped(self) -> None:
         """Handle a stop that has ended a loop over batches, whose checkpoint precedes the code after that loop."""

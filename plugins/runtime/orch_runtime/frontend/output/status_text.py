@@ -58,6 +58,7 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
         parts += _summary_tables(status)
     else:
         parts += _worker_tables(status)
+    parts += map(Text, _step_time(status)) if status["status"] not in FINAL else []
     parts += [Text(""), coordinators] if status["status"] not in FINAL else []
     lines = [*_wrapped(map(Text, _headlines(status))), *_problems(status, everything=everything), *_wrapped(parts)]
     lines += [
@@ -97,6 +98,16 @@ def _of_host(status: StatusJson, host: str) -> StatusJson:
     if status.get("workers") and not (workers or hosts):
         raise ConfigurationError(f"job {status['job']} has no host {host!r}: orch status --all lists its hosts")
     return {**status, "workers": workers, "hosts": hosts}
+
+
+def _step_time(status: StatusJson) -> list[str]:
+    """Return lines on where a step's time goes, on the member that waits least for others."""
+    rows = [row for row in status.get("workers", ()) if row.get("state") == "member" and row.get("phases_ms")]
+    if not rows:
+        return []
+    row = min(rows, key=lambda row: row["phases_ms"].get("sync", 0.0))
+    phases = ", ".join(f"{name} {ms:,.1f}" for name, ms in row["phases_ms"].items())
+    return ["", f"a step takes {sum(row['phases_ms'].values()):,.1f} ms on {row['id']}: {phases}"]
 
 
 def _summary_tables(status: StatusJson) -> list[RenderableType]:

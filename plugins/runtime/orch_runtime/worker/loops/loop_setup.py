@@ -99,7 +99,7 @@ class LoopSetup:
             self._pass,
             partial_values,
             PortMistakes(decisions),
-            Stopwatch(),
+            Stopwatch(reporter.tell_phases),
             mesh,
             sliced if mesh.ranks.size > 1 else None,
         )

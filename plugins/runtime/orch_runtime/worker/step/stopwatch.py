@@ -2,7 +2,7 @@
 
 The script's thread only writes a timestamp into the journal when a phase begins, so a step costs a few microseconds.
 The agent turns the journal into metrics and spans (:mod:`orch_runtime.agent.report.journals`). Without an
-exporter nothing is written.
+exporter nothing is written. For `orch status`, the worker also adds up each phase's time.
 """
 
 import itertools
@@ -10,31 +10,41 @@ from collections.abc import Callable, Mapping, Sequence
 from time import perf_counter_ns
 
 from orch_core.contracts.ids import GlobalStep
-from orch_runtime.local.step_journal import BACKWARD, BEGIN, WAIT, Interval, Journal
+from orch_runtime.local.step_journal import BACKWARD, BEGIN, DATA, FORWARD, OPTIMIZER, SYNC, WAIT, Interval, Journal
 from orch_runtime.worker import journal as worker_journal
 
 LOSS = "loss"
 LOGGED_LIMIT = 64  # the most logged names that are exported for one step
+PHASES = {DATA: "data", FORWARD: "forward", BACKWARD: "backward", SYNC: "sync", OPTIMIZER: "optimizer"}
+REPORT_NS = 2 * 10**9  # the interval over which the phases are averaged
 
 
 class Stopwatch:
     """The recorder of the phases of steps.
 
-    A step begins when its batch is yielded, and each phase ends the previous.
+    A step begins when its batch is yielded, and each phase ends the previous. `report` gets the mean milliseconds of
+    each phase after the first step, and then every few seconds.
     """
 
-    def __init__(self) -> None:
-        self._step = GlobalStep(-1)
+    def __init__(self, report: Callable[[Mapping[str, float]], None] = lambda phases: None) -> None:
+        self._step, self._report = GlobalStep(-1), report
         self._journal: Journal | None = None  # None without an exporter
-        #: Starts the phase with this journal number. It is the journal's own method, because a step calls it twenty
-        #: times.
-        self.enter: Callable[[int], None] = _keep_nothing
+        self._phase, self._since = OPTIMIZER, 0
+        self._totals, self._steps, self._report_at = dict.fromkeys(PHASES, 0), 0, 0
 
     def begin(self, step: GlobalStep) -> None:
+        self._phase, self._since = OPTIMIZER, perf_counter_ns()
         if worker_journal.STEPS.is_open:
             self._step, self._journal = step, worker_journal.STEPS
-            self.enter = self._journal.mark
             self._journal.mark(BEGIN, 0, step)
+
+    def enter(self, phase: int) -> None:
+        """Start the phase with this journal number."""
+        now = perf_counter_ns()
+        self._totals[self._phase] += now - self._since
+        self._phase, self._since = phase, now
+        if self._journal is not None:
+            self._journal.mark(phase)
 
     def enter_backward(self) -> None:
         self.enter(BACKWARD)
@@ -53,9 +63,9 @@ class Stopwatch:
 
         Logged values other than the loss are written only if `leads` is true, which holds for one member.
         """
+        self._add_step(ended := perf_counter_ns())
         if self._journal is None:
             return
-        ended = perf_counter_ns()
         for begin, end in waits:
             self._journal.mark(WAIT, begin, end)
         if leads:
@@ -64,5 +74,9 @@ class Stopwatch:
                     self._journal.log(name, value)
         self._journal.end(ended, self._step, leads, logged.get(LOSS), samples, bytes_sent, pass_s)
 
-
-def _keep_nothing(phase: int) -> None: ...
+    def _add_step(self, now: int) -> None:
+        self._totals[self._phase] += now - self._since
+        self._since, self._steps = now, self._steps + 1
+        if now >= self._report_at:
+            self._report({PHASES[phase]: round(ns / self._steps / 1e6, 3) for phase, ns in self._totals.items()})
+            self._totals, self._steps, self._report_at = dict.fromkeys(PHASES, 0), 0, now + REPORT_NS

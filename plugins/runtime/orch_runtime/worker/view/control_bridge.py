@@ -106,6 +106,7 @@ class Told(Struct, frozen=True):
     held_digest: str = ""
     findings: tuple[Finding, ...] = ()  # the guard's newest ones
     slow_exchange: str = ""
+    phases_ms: Mapping[str, float] = field(default_factory=dict)
     main_duties: MainDuties = MainDuties.NONE
     decisions: Mapping[str, str] = field(default_factory=dict)  # those that it knows or proposes
     writes_frozen: bool = False  # as a joiner, its script has changed a frozen weight of which it had no copy

@@ -704,6 +704,7 @@ class ControlThread:
             first_step_at=told.first_step_at,
             recovery=self._recovery,
             pass_ms=reading.pass_us / 1000,
+            phases_ms=told.phases_ms,
             device_wait_s=stall.seconds,
             in_collective=stall.in_collective,
         )
