@@ -1,5 +1,6 @@
 """The parts of the self-test. Each trains in a workspace, and records its comparisons and measurements there."""
 
+import importlib.metadata
 import importlib.util
 import signal
 from collections.abc import Callable, Mapping
@@ -128,3 +129,5 @@ def _require_trainer(*others: tuple[str, str]) -> None:
         raise Skipped(str(error)) from error
     if absent := [name for name in ("transformers", "accelerate", "peft") if importlib.util.find_spec(name) is None]:
         raise Skipped(f"libraries are missing: run pip install {' '.join(absent)}")
+    if tuple(map(int, importlib.metadata.version("torch").split(".")[:2])) < (2, 6):
+        raise Skipped("the Trainer loads its checkpoints only with PyTorch 2.6 or newer")

@@ -82,7 +82,9 @@ class Workspace:
     def run(self, name: str, script: str, settings: Settings, *options: str, workers: int) -> "Job":
         """Prepare a job of `orch run`."""
         counts = f"--workers={workers}", f"--shards={settings.shards}", f"--seed={SEED}"
-        return Job(self, name, script, settings, lambda own: [*ORCH, "run", *own, "--config=off", *counts, *options])
+        shared = ["--transport=links"] * (self.machine.devices == 1)  # NCCL refuses two ranks on one GPU
+        words = "--config=off", *counts, *shared, *options
+        return Job(self, name, script, settings, lambda own: [*ORCH, "run", *own, *words])
 
     def torchrun(self, name: str, script: str, settings: Settings, *options: str) -> "Job":
         """Prepare a job of `orch torchrun`."""
@@ -158,18 +160,20 @@ class Job(LiveJob):
     def wait_for_training(self, workers: int, steps: int) -> None:
         """Wait until `workers` workers are connected, through the machine's collective if it has one, and train.
 
-        Raises Failed if the workers cannot form that collective.
+        Raises Failed if the workers cannot form that collective, or if it fails meanwhile.
         """
         self.wait_for(f"{workers} workers train", lambda: (status := self.status()) and is_full(status, workers))
-        if workers > 1 and (collective := self.workspace.machine.collective):
+        if collective := workers > 1 and self.workspace.machine.collective:
             self.wait_for(f"the workers use {collective}", self._uses_collective)
-        seen: list[int] = []
+        seen: list[dict[str, Any]] = []
 
         def has_trained() -> bool:
-            seen.extend([status["step"]] if (status := self.status()) else [])
-            return bool(seen) and seen[-1] >= seen[0] + steps
+            seen.extend(filter(None, [self.status()]))
+            return bool(seen) and seen[-1]["step"] >= seen[0]["step"] + steps
 
         self.wait_for(f"{workers} workers complete {steps} steps", has_trained)
+        if collective and seen[0]["view"]["number"] != seen[-1]["view"]["number"]:  # a new view repeats the exchange
+            raise Failed(f"{self.name}: {collective} has failed while in use")
 
     def kill_main_worker(self) -> None:
         """Kill the main worker, and wait until the others have continued without it."""

@@ -10,6 +10,7 @@ from typing import Any
 import peft
 import torch
 import torch.distributed as dist
+from accelerate.utils import check_cuda_p2p_ib_support
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments, set_seed
 
 from orch_demo.self_test import script_support as support
@@ -29,6 +30,8 @@ class Pace(TrainerCallback):  # type: ignore[misc]
 
 def main() -> None:
     settings = support.set_up()
+    if settings.kind == "cuda" and not check_cuda_p2p_ib_support():  # as `accelerate launch` does for RTX 40xx
+        os.environ.update(NCCL_P2P_DISABLE="1", NCCL_IB_DISABLE="1")
     has_16_bits = settings.kind == "cuda" and support.has_bfloat16(settings.kind)
     arguments = TrainingArguments(
         "output",
