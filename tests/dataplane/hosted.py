@@ -89,7 +89,7 @@ class Hosted:
                     shard,
                     [one.grad for one in model],
                     share=0.75,
-                    weight=self.weight(shard).factor if self.weighs else None,
+                    weight=Weight(self.weight(shard).factor, is_explicit=True) if self.weighs else None,
                 )
 
     def finish(self):

@@ -36,6 +36,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "http://collector": "it needs a collector; the tests of plugins/telemetry_otlp have one",
     "CUDA_VISIBLE_DEVICES": "it needs GPUs",
     "_ORCH_COMPLETE": "it needs three shells; a test below runs orch's part",
+    "exec orch run": "it needs Slurm; the tests of plugins/launch_slurm submit these scripts",
     "srun": "it needs SLURM",
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",

@@ -11,9 +11,10 @@ model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.ones_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.125)
 run.prepare(model, optimizer)
+rows = torch.tensor([0.5, 0.5, 1.5, 1.5, 1, 1, 1, 1] * 10)[:, None]  # every other batch has unequal shards
 
 for _ in run.epochs(1):
-    for batch in run.batches(torch.utils.data.TensorDataset(torch.ones(80, 1)), batch_size=4):
+    for batch in run.batches(torch.utils.data.TensorDataset(rows), batch_size=4, shuffle=False):
         for (x,) in batch:
             loss = model(x).mean()
             if run.step == 3 and sys.argv[1] == "tie":

@@ -96,9 +96,13 @@ def _patches(packages: Collection[str]) -> Iterator[str]:
 
 
 def _is_of_main(value: Any) -> bool:
+    main = vars(sys.modules["__main__"])
     if type(value := _unwrapped(value)) is FunctionType:
-        return value.__globals__ is vars(sys.modules["__main__"])
-    return issubclass(type(value), type) and vars(value).get("__module__") == "__main__"
+        return value.__globals__ is main
+    if not issubclass(type(value), type) or vars(value).get("__module__") != "__main__":
+        return False
+    methods = (one for one in map(_unwrapped, vars(value).values()) if type(one) is FunctionType)
+    return value.__name__ in main or any(map(_is_of_main, methods))  # a module's own class may only claim that name
 
 
 def _unwrapped(value: Any) -> Any:

@@ -274,8 +274,9 @@ class Run:
                 integer, or the job was started with ``--per-worker-batches``.
             LoopError: The method has been called before.
         """
+        epochs = self._session.loops.make_epochs(count, steps, start, samples_read)
         self._session.check_own_loop()
-        return self._session.loops.make_epochs(count, steps, start, samples_read)
+        return epochs
 
     def steps(self, count: int, *, micro_batches: int) -> Steps:
         """Return the steps of a script that reads its own data, and adds up the gradients of several micro-batches.
@@ -306,8 +307,9 @@ class Run:
                 ``--per-worker-batches`` or ``--procs-per-worker``.
             LoopError: This method or :meth:`epochs` has been called before.
         """
+        steps = self._session.loops.make_steps(count, micro_batches)
         self._session.check_own_loop()
-        return self._session.loops.make_steps(count, micro_batches)
+        return steps
 
     def loader(
         self,
