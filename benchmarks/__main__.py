@@ -96,7 +96,7 @@ BENCHMARKS = (
     Benchmark("sharded-hosts", "sharded_hosts.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
-    Benchmark("accumulation", "accumulation.py", "--pairs 2", None),
+    Benchmark("accumulation", "accumulation.py", "--pairs 2 --steps 8", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
     Benchmark("member_costs", "scale_member_costs.py", "", None),

@@ -89,7 +89,7 @@ class Hosted:
                     shard,
                     [one.grad for one in model],
                     share=0.75,
-                    weight=Weight(self.weight(shard).factor, is_explicit=True) if self.weighs else None,
+                    weight=self.weight(shard) if self.weighs else None,
                 )
 
     def finish(self):
