@@ -158,7 +158,7 @@ def test_the_counts_are_checked(alone, count, micro_batches):
 def test_a_mistake_is_reported_once_if_it_persists(monkeypatch, norms, optimized, expected):
     found = []
     monkeypatch.setattr("orch_runtime.worker.diagnostics.port_mistakes.listeners", [found.append])
-    mistakes = PortMistakes(type("Decisions", (), {"warn": lambda *_: None})())
+    mistakes = PortMistakes(lambda text: None, lambda name, value: value)
     for pair, flag in zip(norms, optimized, strict=True):
         report = StepReport(0, 2, [ShardReport(shard, 0.5, None, norm, {}) for shard, norm in enumerate(pair)])
         mistakes.end_step(report, has_optimized=flag == "1")

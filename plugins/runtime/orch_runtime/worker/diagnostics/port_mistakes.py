@@ -10,7 +10,6 @@ from enum import StrEnum
 import torch
 
 from orch_core.contracts.guard import StepReport
-from orch_runtime.worker.decisions import Decisions
 
 EQUAL_STEPS = 5  # in a row, before equal gradients are reported
 EQUAL_WINDOWS = 3  # in a row, so that the steps which a GradScaler skips are not taken for accumulation
@@ -39,10 +38,13 @@ listeners: list[Callable[[Mistake], None]] = []  # for `orch check`
 
 
 class PortMistakes:
-    """One worker's checks. Each mistake is reported once."""
+    """One worker's checks. Each mistake is reported once.
 
-    def __init__(self, decisions: Decisions) -> None:
-        self._decisions = decisions
+    `warn` adds a warning to the job's summary, and `decide` returns the first value that any worker has given a name.
+    """
+
+    def __init__(self, warn: Callable[[str], None], decide: Callable[[str, int], int]) -> None:
+        self._warn, self._decide = warn, decide
         self._equal_steps = 0  # in a row
         self._exchanges = 0  # since the last optimizer step
         self._windows: list[int] = []  # the exchanges for each of the newest optimizer steps
@@ -51,7 +53,7 @@ class PortMistakes:
     def check_seed(self) -> None:
         """Compare this worker's seed with that of the first one to ask. Call it only before the job's first step."""
         seed = torch.initial_seed()
-        if self._decisions.decide_for_run("the script's seed", seed) != seed:
+        if self._decide("the script's seed", seed) != seed:
             self._report(Mistake.SEEDS)
 
     def end_step(self, report: StepReport | None, *, has_optimized: bool) -> None:
@@ -75,4 +77,4 @@ class PortMistakes:
         if mistake is Mistake.EXCHANGES:  # the result is right, so the summary does not list it
             print(f"orch: {mistake.replace('several', str(self._windows[0]))}", file=sys.stderr, flush=True)
         else:
-            self._decisions.warn(mistake)
+            self._warn(mistake)

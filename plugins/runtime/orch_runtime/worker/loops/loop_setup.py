@@ -98,7 +98,7 @@ class LoopSetup:
             self.position,
             self._pass,
             partial_values,
-            PortMistakes(decisions),
+            PortMistakes(decisions.warn, decisions.decide_for_run),
             Stopwatch(reporter.tell_phases),
             mesh,
             sliced if mesh.ranks.size > 1 else None,
