@@ -28,6 +28,8 @@ These run only if `--only` names them, compare orch-loader with ddp, and have a 
     llama-lora     LoRA on a Llama under the Hugging Face Trainer
     llama-bf16     a small Llama in bfloat16, on sequences of 8 tokens; llama-bf16-32 has 32, like llama-lora
     batchnorm-N    N tiny layers with BatchNorm, whose steps are all overhead
+    own-8          a perceptron that accumulates eight micro-batches in a loop over run.steps(), with --mbit only;
+                   accelerate-8, trainer-8 and lightning-8 do the same under those frameworks
 
 With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
 column `bytes` is then the ratio of what a host sends per step.
@@ -66,6 +68,8 @@ from orch_testing.live import LiveJob
 SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")
 OWN_BATCH = {"resnet18": 16, "llama-lora": 4, "llama-bf16": 4, "llama-bf16-32": 4, "batchnorm-3": 4, "batchnorm-53": 4}
+ACCUMULATING = ("own-8", "accelerate-8", "trainer-8", "lightning-8")
+OWN_BATCH |= dict.fromkeys(ACCUMULATING, 1024)
 TRAINER, TRAINER_SCRIPT = "llama-lora", SCRIPT.with_name("lora_under_trainer.py")
 ORDER = (
     "ddp-passes",
@@ -106,14 +110,18 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
     command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(folder)]
     if workload == TRAINER:
         command = [str(TRAINER_SCRIPT), str(batch), str(folder)]
-    processes, output = options.workers, folder / "output"
+    processes, output, flags = options.workers, folder / "output", []
+    if workload in ACCUMULATING:
+        command = [str(SCRIPT.with_name("accumulating_mlp.py")), workload.removesuffix("-8"), str(folder)]
+        flags = [] if workload == "own-8" else ["--per-worker-batches"]
     with ExitStack() as stack:
         gate = Gate(folder, 1 if name in SINGLE else processes, HANG_S)
         stack.callback(gate.close)
         process: subprocess.Popen[bytes] | None
         if options.mbit:
             link = SlowLink(stack, folder, options.mbit)
-            process, gate.sent = (link.orch if name.startswith("orch") else link.torchrun)(command), link.sent
+            process = link.orch([*flags, *command]) if name.startswith("orch") else link.torchrun(command)
+            gate.sent = link.sent
         elif name.startswith("orch"):
             shards = options.shards if name == "orch-shards" else None
             job = stack.enter_context(LiveJob(folder, *command, workers=processes, shards=shards))
@@ -293,6 +301,8 @@ def arguments() -> argparse.Namespace:
     if options.mbit and (why := netns.why_not()):
         print(f"--mbit needs simulated hosts: {why}", file=sys.stderr)
         sys.exit(NOT_HERE)
+    if not options.mbit and not {*ACCUMULATING}.isdisjoint(options.only):
+        parser.error("the accumulating workloads are written for two hosts: add --mbit 1000")
     cores = 2 if options.mbit else os.cpu_count() or 1
     options.workers = options.workers or next(
         count for count in range(cores, 0, -1) if all(batch % count == 0 for batch in options.batch)

@@ -1,19 +1,15 @@
-"""A perceptron with 8 million parameters that accumulates eight micro-batches on each of two ranks.
+"""Workload of throughput.py: a perceptron with 8 million parameters that accumulates eight micro-batches on two ranks.
 
-    accumulating_mlp.py own|accelerate|trainer|lightning STEPS
+    accumulating_mlp.py own|accelerate|trainer|lightning FOLDER
 
-`own` uses DistributedDataParallel with `no_sync` under torchrun, and `run.steps` under orch. The second rank writes
-result.json: the bytes that its host has sent and the seconds, for each optimizer step, and its peak memory.
+It runs under `orch run` and under torchrun, in the turns that the gate in FOLDER grants. `own` uses `run.steps` under
+orch, and DistributedDataParallel with `no_sync` under torchrun.
 """
 
 import contextlib
-import json
 import os
-import re
-import statistics
+import runpy
 import sys
-import time
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,9 +17,9 @@ import torch
 from torch import Tensor, nn
 
 RANKS, EVERY, MICRO, WIDTH = 2, 8, 64, 2048
-WARM = 6  # optimizer steps, which include the first trials of the adapters
-FORM, STEPS = sys.argv[1], WARM + int(sys.argv[2])
-marks: list[tuple[int, float]] = []
+WARM_STEPS = 6  # optimizer steps, which include the first trials of the adapters
+STEPS = 400  # more than the turns need
+Turns = runpy.run_path(str(Path(__file__).with_name("plain_ddp_orch_loops.py")))["Turns"]
 
 
 class Net(nn.Module):
@@ -46,21 +42,6 @@ class Rows(torch.utils.data.Dataset[dict[str, Tensor]]):
         return {"x": self.rows[index % len(self.rows)]}
 
 
-def mark() -> None:
-    """Note the end of an optimizer step."""
-    table = Path("/proc/net/dev").read_text()
-    marks.append((int(table.partition("eth0:")[2].split()[8]), time.monotonic()))
-    if len(marks) == STEPS and os.environ["RANK"] == "1":
-        steps = [*pairwise(marks[WARM - 1 :])]
-        peak = re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-        result = {
-            "bytes": statistics.mean(after[0] - before[0] for before, after in steps),
-            "seconds": statistics.median(after[1] - before[1] for before, after in steps),
-            "memory": 1024 * int(peak[1]) if peak else 0,
-        }
-        Path("result.json").write_text(json.dumps(result))
-
-
 def own(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
     def batch(index: int) -> Tensor:
         return torch.stack([rows[index * MICRO + row]["x"] for row in range(MICRO)])
@@ -75,7 +56,8 @@ def own(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
                 (model(batch(index))["loss"] / (RANKS * EVERY)).backward()
             optimizer.step()
             optimizer.zero_grad()
-            mark()
+            if turns.ended():
+                run.stop()
         return
     torch.distributed.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
@@ -85,7 +67,8 @@ def own(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
         if number % EVERY == 0:
             optimizer.step()
             optimizer.zero_grad()
-            mark()
+            if turns.ended():
+                break
     torch.distributed.barrier()
 
 
@@ -100,22 +83,22 @@ def accelerate(model: Any, rows: Rows, optimizer: Any) -> None:
                 accelerator.backward(model(**batch)["loss"])
                 optimizer.step()
                 optimizer.zero_grad()
-            if accelerator.sync_gradients:
-                mark()
+            if accelerator.sync_gradients and turns.ended():
+                break
     accelerator.wait_for_everyone()
 
 
 def trainer(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    class Marks(TrainerCallback):  # type: ignore[misc]
-        def on_step_end(self, *_: Any, **__: Any) -> None:
-            mark()
+    class TakeTurns(TrainerCallback):  # type: ignore[misc]
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            control.should_training_stop = turns.ended()
 
     quiet: dict[str, Any] = {"report_to": "none", "disable_tqdm": True, "save_strategy": "no", "use_cpu": True}
     sizes: dict[str, Any] = {"per_device_train_batch_size": MICRO, "gradient_accumulation_steps": EVERY}
     arguments = TrainingArguments("out", max_steps=STEPS, ddp_find_unused_parameters=False, **sizes, **quiet)
-    Trainer(model, arguments, train_dataset=rows, callbacks=[Marks()], optimizers=(optimizer, None)).train()
+    Trainer(model, arguments, train_dataset=rows, callbacks=[TakeTurns()], optimizers=(optimizer, None)).train()
 
 
 def lightning(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
@@ -130,7 +113,7 @@ def lightning(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
             return self.model(**batch)["loss"]
 
         def on_before_optimizer_step(self, optimizer: Any) -> None:
-            mark()
+            self.trainer.should_stop = turns.ended()
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
             return optimizer
@@ -141,6 +124,7 @@ def lightning(model: Net, rows: Rows, optimizer: torch.optim.Optimizer) -> None:
 
 
 torch.manual_seed(0)
-net = Net()
+net, turns = Net(), Turns(Path(sys.argv[2]), WARM_STEPS)
 loops = {"own": own, "accelerate": accelerate, "trainer": trainer, "lightning": lightning}
-loops[FORM](net, Rows(), torch.optim.SGD(net.parameters(), lr=0.01))
+loops[sys.argv[1]](net, Rows(), torch.optim.SGD(net.parameters(), lr=0.01))
+turns.write(Path(sys.argv[2]))
