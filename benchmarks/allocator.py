@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from orch_runtime.agent.spawn.environment import LARGE_MODELS
+from orch_runtime.agent.spawn.malloc_tunables import LARGE_MODELS
 from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "large_mlp.py"

@@ -27,7 +27,7 @@ from recovery import longest_gap
 from take_turns import Gate, Turn
 from throughput import HANG_S, TORCHRUN, started
 
-from orch_runtime.agent.spawn.environment import SHARDED_MODELS
+from orch_runtime.agent.spawn.malloc_tunables import SHARDED_MODELS
 from orch_testing.live import LiveJob, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "sharded_orch_or_hsdp.py"

@@ -26,7 +26,7 @@ from typing import Any
 
 from orch_core import timeouts
 from orch_runtime.agent.spawn import exec_wrapper
-from orch_runtime.agent.spawn.environment import LARGE_MODELS
+from orch_runtime.agent.spawn.malloc_tunables import malloc_tunables
 from orch_runtime.local.shared_memory import memory_file
 from orch_testing.die_with_parent import end_with_parent
 from tests.support import preloads
@@ -52,7 +52,7 @@ STARTS_JOBS = ("run", "resume", "agent", "worker", "torchrun", "plugins")  # sub
 STARTS_PROCESSES = "TEST_STARTS_PROCESSES"  # a variable
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
-SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
+SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": malloc_tunables()}
 #: What the template sets up in each process.
 ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUSERBASE", "PYTHONUTF8")
 #: A PYTHONPATH that is known to have neither start-up code nor any of the template's modules.

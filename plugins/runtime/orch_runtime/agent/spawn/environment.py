@@ -7,6 +7,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.spawn import orphan_guardian
+from orch_runtime.agent.spawn.malloc_tunables import malloc_tunables
 
 #: Variables that children do not inherit. A script would trust a rank in its environment, and it would be wrong.
 FOREIGN_VARIABLES = (
@@ -16,19 +17,6 @@ FOREIGN_VARIABLES = (
     *("TORCHELASTIC_USE_AGENT_STORE", "ORCH_SUMMARY"),
 )
 
-#: glibc settings for workers. Each step frees its gradients and activations. glibc returns blocks larger than 32 MB to
-#: the kernel immediately, and the kernel zeroes them again for the next step, 4 KiB at a time, which can take most of a
-#: large model's step. With these settings workers keep the memory, in huge pages. This costs resident memory (a quarter
-#: more in `benchmarks/allocator.py`), but never more than a step's peak. The last setting makes copies that are larger
-#: than the CPU cache bypass it; glibc's own threshold is too high where caches appear larger than they are, as on
-#: virtual machines. A value set by the user takes precedence.
-LARGE_MODELS = (
-    f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold={2**40}"
-    f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
-)
-#: FSDP allocates and frees each layer in each pass. With the settings above, the heap would grow past the whole model.
-#: So large blocks go back to the kernel. They consist mostly of huge pages; smaller ones would cost a fault per 4 KiB.
-SHARDED_MODELS = f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold={16 << 20}:glibc.malloc.trim_threshold={64 << 20}"
 FORK_SERVER = WorkerId("nursery" + "." * 25)
 COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, and for scripts that cannot be forked
 
@@ -75,7 +63,7 @@ def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerI
     return {
         "OMP_NUM_THREADS": threads,
         "MKL_NUM_THREADS": threads,
-        "GLIBC_TUNABLES": LARGE_MODELS if spec.procs_per_worker == 1 else SHARDED_MODELS,
+        "GLIBC_TUNABLES": malloc_tunables(spec.procs_per_worker),
         "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
         **shared,
