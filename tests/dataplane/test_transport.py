@@ -11,7 +11,8 @@ from orch_core.contracts.errors import ViewBroken
 from orch_runtime.dataplane.device.collective import Collective
 from orch_runtime.dataplane.reduce import rounds
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
-from orch_runtime.dataplane.step.overlap import checksums
+from orch_runtime.dataplane.step.overlap import checksums, matrix_sums
+from orch_runtime.dataplane.tensors.scattered import Scattered
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 pytestmark = pytest.mark.slow
@@ -139,10 +140,16 @@ def test_a_gradient_that_changes_after_it_was_sent_ends_the_view_and_is_sent_aga
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("change", [torch.neg, lambda x: x / 16, lambda x: x.flip(0), lambda x: x.roll(4 * 1021)])
-def test_the_checksums_of_a_guess_notice_a_change_of_all_values(dtype, change):
+@pytest.mark.parametrize("summarize", [checksums, matrix_sums])
+def test_the_checksums_of_a_guess_notice_a_change_of_all_values(dtype, change, summarize):
     values = torch.randn(1 << 20, generator=torch.Generator().manual_seed(0)).to(dtype)
-    assert torch.equal(checksums(values), checksums(values.clone()))
-    assert not torch.equal(checksums(values), checksums(change(values)))
+    assert torch.equal(summarize(values), summarize(values.clone()))
+    assert not torch.equal(summarize(values), summarize(change(values)))
+
+
+def test_the_checksums_of_a_guess_do_not_depend_on_its_pieces():
+    values = torch.arange(1000.0)
+    assert torch.equal(checksums(values), checksums(Scattered(values.split([3, 0, 997]))))
 
 
 def test_nobody_waits_for_a_collective_that_hangs(monkeypatch):

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
+import xxhash
 from torch import Tensor
 
 from orch_core.contracts.errors import ViewBroken
@@ -32,9 +33,10 @@ from orch_runtime.dataplane.step.mean_round import MeanRound
 from orch_runtime.dataplane.step.open_step import OpenStep
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
-from orch_runtime.dataplane.tensors.scattered import Value, empty_on, whole
+from orch_runtime.dataplane.tensors.scattered import Value, empty_on, pieces_of, whole
 from orch_runtime.dataplane.tensors.side_stream import current_stream
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 
 SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
 SLOW_SHARE = 0.05  # and for this share of the step,
@@ -156,7 +158,7 @@ class Overlap:
         last = self._pass
         if last is None or (guess := last.guesses.get(index)) is None:
             return
-        if weight == last.guessed_weight and torch.equal(guess, checksums(whole(value))):
+        if weight == last.guessed_weight and torch.equal(guess, checksums(value)):
             return
         if not self._is_off:
             logger.info(
@@ -197,7 +199,18 @@ class Overlap:
             last.end_view(error if isinstance(error, ViewBroken) else ViewBroken(str(error)))
 
 
-def checksums(flat: Tensor) -> Tensor:
+def checksums(value: Value) -> Tensor:
+    """Return checksums of a value's bits, on its device. On the host they read each byte once, and copy none."""
+    pieces = pieces_of(value)
+    if not pieces[0].is_cpu:
+        return matrix_sums(whole(value))
+    digest = xxhash.xxh3_128()
+    for piece in pieces:
+        digest.update(bytes_of(piece))
+    return torch.frombuffer(bytearray(digest.digest()), dtype=torch.int64)
+
+
+def matrix_sums(flat: Tensor) -> Tensor:
     """Return the sums of the rows and of the columns of a matrix of `flat`'s bits, and the bytes that fill no row.
 
     They change with any change that is not designed to evade them, and need no temporary memory.
