@@ -24,11 +24,15 @@ def shrink(buffers):
     buffers[0].data = buffers[0][:1]
 
 
+def grow(buffers):
+    buffers[0].resize_(500, 2).fill_(7)
+
+
 def write(buffers):
     buffers[0].data.add_(1)
 
 
-@pytest.mark.parametrize("change", [replace, swap_data, transpose, shrink, write])
+@pytest.mark.parametrize("change", [replace, swap_data, transpose, shrink, grow, write])
 def test_a_copy_has_the_present_values_however_a_buffer_has_changed(change):
     buffers = [torch.arange(4.0).view(2, 2), torch.ones(3)]
     start = BufferValues(buffers, GROUPS)
@@ -39,7 +43,7 @@ def test_a_copy_has_the_present_values_however_a_buffer_has_changed(change):
     assert start[0].tolist() == [[0, 1], [2, 3]]
 
 
-@pytest.mark.parametrize("change", [replace, swap_data, transpose, write])
+@pytest.mark.parametrize("change", [replace, swap_data, transpose, grow, write])
 def test_restoring_writes_to_the_present_buffers(change):
     buffers = [torch.arange(4.0).view(2, 2), torch.ones(3)]
     start = BufferValues(buffers, GROUPS)
@@ -47,3 +51,14 @@ def test_restoring_writes_to_the_present_buffers(change):
     buffers[1].zero_()
     start.restore(buffers, buffers.__setitem__)
     assert [one.tolist() for one in buffers] == [[[0, 1], [2, 3]], [1, 1, 1]]
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16, torch.int64, torch.bool])
+def test_restoring_is_an_in_place_operation_on_exactly_the_buffers_memory(dtype):
+    memory = torch.ones(6, dtype=dtype)
+    buffers = [memory[1:3], memory[4]]
+    start = BufferValues(buffers, GROUPS)
+    version = memory.zero_()._version
+    start.restore(buffers, buffers.__setitem__)
+    assert memory.tolist() == [0, 1, 1, 0, 1, 0]
+    assert memory._version > version

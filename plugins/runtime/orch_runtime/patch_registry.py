@@ -11,7 +11,7 @@ module and its libraries. A method refuses a name that is not among the patch's 
 
 import functools
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
 from typing import Any, TypeVar
@@ -40,6 +40,12 @@ class Patch:
         """Replace or add an attribute of a module, a class or an object."""
         self._record(owner, name)
         setattr(owner, name, value)
+
+    def set_each(self, instances: Iterable[Any], name: str, value: Any) -> None:
+        """Replace or add the same attribute of many objects, none of which is a module or a class."""
+        self._record(None, name)
+        for instance in instances:
+            setattr(instance, name, value)
 
     def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         """Replace a function or method by one that returns ``wrapper(original, *args, **kwargs)``."""

@@ -4,10 +4,12 @@ A model may have hundreds of tiny buffers, and each torch call costs more than o
 packed into one flat tensor on the host. Large ones are copied one by one, and stay on their device.
 """
 
+import ctypes
 import functools
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from typing import Any, TypeAlias, overload
 
 import numpy as np
@@ -34,7 +36,6 @@ class _Pack:
     positions: Positions
     indices: "np.ndarray[Any, Any]"  # the same, for numpy
     starts: "np.ndarray[Any, Any]"  # of each buffer in the flat tensor
-    sizes: list[int]
     likes: tuple[Tensor, ...]  # tensors without memory, in the buffers' shapes
     device: torch.device
 
@@ -46,6 +47,43 @@ class _Plan:
     is_on_host: bool
 
 
+class _TensorMemory:
+    """The memory of contiguous tensors of one dtype and device, which is read and written as one flat tensor."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._views = [one.view(-1) for one in tensors]
+        self._sizes = [*map(len, self._views)]
+
+    def read(self) -> Tensor:
+        return torch.cat(self._views)
+
+    def write(self, flat: Tensor) -> None:
+        torch._foreach_copy_(self._views, many_tensors.split(flat, self._sizes))
+
+
+class _HostMemory(_TensorMemory):
+    """The memory of plain CPU tensors, which is copied as bytes in a fraction of the time that torch needs.
+
+    Use it only while the tensors have their first addresses. `Tensor.numpy` would ensure that by forbidding `resize_`,
+    which some modules call on their buffers.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        super().__init__(tensors)
+        arrays = ((ctypes.c_ubyte * one.nbytes).from_address(one.data_ptr()) for one in tensors)
+        self._bytes = [memoryview(array).cast("B") for array in arrays]
+        self._parts = [slice(*ends) for ends in pairwise(accumulate(map(len, self._bytes), initial=0))]
+
+    def read(self) -> Tensor:
+        return torch.frombuffer(bytearray().join(self._bytes), dtype=self._views[0].dtype)
+
+    def write(self, flat: Tensor) -> None:
+        source = flat.view(torch.uint8).numpy().data
+        for target, part in zip(self._bytes, self._parts, strict=True):
+            target[:] = source[part]
+        many_tensors.mark_changed(self._views)
+
+
 class _Views:
     """Flat views of the packed buffers. They take longer to make than to use, so they are kept while they are valid.
 
@@ -55,26 +93,23 @@ class _Views:
     def __init__(self, buffers: Sequence[Tensor], groups: tuple[Positions, ...]) -> None:
         self.plan = _plan(groups, tuple(map(_KIND, buffers)))
         self._single = [_KIND(buffers[at]) for at in self.plan.single]
-        self._packs: dict[_Pack, tuple[list[object], list[Tensor]]] = {}
-        for pack in self.plan.packs:
-            each = [buffers[at].detach() for at in pack.positions]
-            is_viewed = all(one.is_contiguous() and one.data_ptr() for one in each)  # a wrapper has no address
-            views = [one.view(-1) for one in each] if is_viewed else []
-            self._packs[pack] = _identity(pack, buffers), views
+        self._packs = {pack: (_identity(pack, buffers), _memory_of(pack, buffers)) for pack in self.plan.packs}
 
     def fit(self, buffers: Sequence[Tensor]) -> bool:
         """Return whether `buffers` are of the same kinds and at the same addresses as when the views were made."""
         is_packed_alike = all(_identity(pack, buffers) == identity for pack, (identity, _) in self._packs.items())
         return is_packed_alike and self._single == [_KIND(buffers[at]) for at in self.plan.single]
 
-    def of(self, pack: _Pack, buffers: Sequence[Tensor]) -> list[Tensor]:
-        """Return the views of `pack`, or an empty list if it has none or they are not those of `buffers` any more."""
-        identity, views = self._packs[pack]
-        return views if _identity(pack, buffers) == identity else []
+    def of(self, pack: _Pack, buffers: Sequence[Tensor]) -> _TensorMemory | None:
+        """Return the memory of `pack`, or None if it has no views or they are not those of `buffers` any more."""
+        identity, memory = self._packs[pack]
+        return memory if _identity(pack, buffers) == identity else None
 
     def flattened(self, pack: _Pack, buffers: Sequence[Tensor]) -> Tensor:
         """Return a flat copy of those of `buffers`, which must fit, that belong to `pack`."""
-        return torch.cat(self._packs[pack][1] or [buffers[at].detach().reshape(-1) for at in pack.positions])
+        if (memory := self._packs[pack][1]) is not None:
+            return memory.read()
+        return torch.cat([buffers[at].detach().reshape(-1) for at in pack.positions])
 
 
 class BufferValues(Sequence[Tensor]):
@@ -153,8 +188,8 @@ class BufferValues(Sequence[Tensor]):
         if not len(chosen := wanted[pack.indices].nonzero()[0]):
             return
         flat = flat.to(pack.device, self._flats[positions].dtype)
-        if len(chosen) == len(positions) and (targets := self._views.of(pack, buffers)):
-            torch._foreach_copy_(targets, many_tensors.split(flat, pack.sizes))
+        if len(chosen) == len(positions) and (memory := self._views.of(pack, buffers)):
+            memory.write(flat)
             return
         views = torch._utils._unflatten_dense_tensors(flat, pack.likes)
         if len(chosen) < len(positions):
@@ -209,6 +244,14 @@ def _identity(pack: _Pack, buffers: Sequence[Tensor]) -> list[object]:
     return [*map(Tensor.data_ptr, each), *map(Tensor.is_contiguous, each), *map(_SHAPE, each), *map(_DTYPE, each)]
 
 
+def _memory_of(pack: _Pack, buffers: Sequence[Tensor]) -> _TensorMemory | None:
+    each = [buffers[at].detach() for at in pack.positions]
+    if not all(one.is_contiguous() and one.data_ptr() for one in each):  # a wrapper has no address
+        return None
+    is_plain = all(type(one) is Tensor and one.is_cpu and not one.is_neg() for one in each)
+    return _HostMemory(each) if is_plain else _TensorMemory(each)
+
+
 def _views_of(buffers: Sequence[Tensor], groups: tuple[Positions, ...], known: BufferValues | None) -> _Views:
     fits = known is not None and known._groups == groups and len(known) == len(buffers) and known._views.fit(buffers)
     return known._views if known is not None and fits else _Views(buffers, groups)
@@ -242,7 +285,7 @@ def _plan(groups: tuple[Positions, ...], kinds: tuple[tuple[torch.Size, torch.dt
     for (_, _, device), positions in together.items():
         likes = tuple(torch.empty(kinds[at][0], device="meta") for at in positions)
         sizes = [like.numel() for like in likes]
-        packs.append(_Pack(tuple(positions), np.array(positions), np.cumsum([0, *sizes[:-1]]), sizes, likes, device))
+        packs.append(_Pack(tuple(positions), np.array(positions), np.cumsum([0, *sizes[:-1]]), likes, device))
     packed = {at for pack in packs for at in pack.positions}
     single = tuple(at for at in range(len(kinds)) if at not in packed)
     return _Plan(tuple(packs), single, all(pack.device.type == "cpu" for pack in packs))

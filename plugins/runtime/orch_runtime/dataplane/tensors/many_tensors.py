@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 _untracked = torch._C._AutoDispatchBelowADInplaceOrView
+_MARKS_SEVERAL = torch.__version__ >= "2.5"
 
 
 def concatenated(tensors: Sequence[Any]) -> Tensor | None:
@@ -28,6 +29,12 @@ def split(flat: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
     """Return consecutive parts of `flat` that share its memory."""
     with _untracked():
         return flat.split_with_sizes(sizes)
+
+
+def mark_changed(tensors: Sequence[Tensor]) -> None:
+    """Advance the version counters of tensors that were written without torch, as an in-place operation would."""
+    for one in [tensors] if _MARKS_SEVERAL else tensors:
+        torch.autograd.graph.increment_version(one)
 
 
 def parts_at(

@@ -188,7 +188,7 @@ class CarriedValues:
     # ---------------------------------------------------------------- copies
 
     def _received(self, sent: Tensor) -> Values:
-        return self._all_copied(decode(sent))
+        return decode(sent, self._copied_tensor)
 
     def _all_copied(self, values: Values) -> Values:
         return {name: self._copied(name, value) for name, value in values.items()}
@@ -197,10 +197,10 @@ class CarriedValues:
         """Return a detached copy of `value` whose tensors are contiguous and on the worker's device."""
         packer = Packer()
         raw = packer.pack(value, f"carry({name})")
-        copies = [
-            tensor.to(self._device(), copy=True, memory_format=torch.contiguous_format) for tensor in packer.tensors
-        ]
-        return unpack(raw, copies)
+        return unpack(raw, [*map(self._copied_tensor, packer.tensors)])
+
+    def _copied_tensor(self, tensor: Tensor) -> Tensor:
+        return tensor.to(self._device(), copy=True, memory_format=torch.contiguous_format)
 
 
 class Carried:
@@ -272,11 +272,15 @@ def encode(values: Values, call: str = "") -> Tensor:
     return torch.frombuffer(bytearray().join(tensorfile.pieces(tensors)), dtype=torch.uint8)
 
 
-def decode(sent: Tensor) -> Values:
-    """Deserialize the result of :func:`encode`; tensors may share memory with `sent`. Raises MalformedMessage."""
+def decode(sent: Tensor, convert: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> Values:
+    """Deserialize the result of :func:`encode`. Raises MalformedMessage.
+
+    Tensors may share memory with `sent`, unless `convert` copies them.
+    """
     tensors = tensorfile.parse(bytes_of(sent))
     try:
         named = json.loads(bytes(bytes_of(tensors.pop(_PLAIN))))
-        return {str(name): unpack(raw, [tensors[str(index)] for index in range(len(tensors))]) for name, raw in named}
+        converted = [convert(tensors[str(index)]) for index in range(len(tensors))]
+        return {str(name): unpack(raw, converted) for name, raw in named}
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedMessage(f"carried values cannot be read: {error!r}") from error

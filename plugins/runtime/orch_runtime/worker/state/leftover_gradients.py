@@ -53,10 +53,10 @@ class LeftoverGradients:
     def watch(self, *, are_stand_ins: bool = False) -> None:
         """Begin to watch the present gradients, or continue to. Call this when a step's post-backward code is over."""
         self._watched = [(at, grad) for at, one in enumerate(self._parameters) if (grad := one.grad) is not None]
-        for _, grad in self._watched:
-            if not isinstance(grad, _Watched):
-                watched = self._classes.get((type(grad), are_stand_ins)) or self._subclass(type(grad), are_stand_ins)
-                PATCH.set(grad, "__class__", watched)
+        for kind in {type(grad) for _, grad in self._watched}:
+            if not issubclass(kind, _Watched):
+                watched = self._classes.get((kind, are_stand_ins)) or self._subclass(kind, are_stand_ins)
+                PATCH.set_each([grad for _, grad in self._watched if type(grad) is kind], "__class__", watched)
 
     def adopt(self, habit: str, *, are_stand_ins: bool) -> None:
         """Continue from a state that was just installed. `are_stand_ins`: `.grad` stands in for omitted gradients."""
