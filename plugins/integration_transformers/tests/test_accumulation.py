@@ -112,3 +112,8 @@ def test_a_script_that_begins_to_change_the_sums_later_fails_with_the_remedy(tmp
 def test_a_script_that_begins_to_read_the_sums_later_gets_a_warning(tmp_path):
     (warning,) = on_orch(tmp_path, "reads_later").summary["warnings"]
     assert "reads .grad while Accelerate accumulates" in warning
+
+
+@thorough
+def test_the_guard_names_the_batch_within_a_window_that_has_a_bad_gradient(tmp_path):
+    assert "in step 9 the gradient norm is nan" in on_orch(tmp_path, "bad_gradient", code=1).output

@@ -47,6 +47,8 @@ def train():
                     continue  # on both ranks, or only on the first
                 if KIND == "hidden":
                     loss = loss * (1 + Path("counter").stat().st_size / 100)
+                if KIND == "bad_gradient" and batch == 9:
+                    loss = loss + (0 * loss).sqrt()
                 maybe_die(str(batch))
                 accelerator.backward(loss)
                 maybe_die(f"{batch}+")

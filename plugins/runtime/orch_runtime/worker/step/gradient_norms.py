@@ -16,6 +16,8 @@ from orch_runtime.dataplane.tensors import many_tensors
 from orch_runtime.dataplane.tensors.side_stream import moment
 
 SMALL = 4096  # elements; a copy of so few costs less than a torch call
+THINNED_FROM = 1 << 20  # elements
+BLOCK, EVERY = 1021, 16  # `thinned` keeps one block in EVERY. Its length is prime, so that it meets all columns
 
 
 class HostCopy:
@@ -71,6 +73,24 @@ class SmallGradients:
         flat = many_tensors.concatenated([one for one in compress(gradients, self._is_small) if one is not None])
         each = gradients if flat is None else [flat, *compress(gradients, self._is_large)]
         return [one for one in each if one is not None and has_norm(one)]
+
+
+def thinned(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
+    """Replace each large CPU gradient by an evenly spaced sample that is scaled to about the same norm.
+
+    This is for sums that are still accumulating, and will be measured whole when they are complete.
+    """
+    return [_sample(one) if one is not None and _is_slow_to_read(one) else one for one in gradients]
+
+
+def _is_slow_to_read(tensor: Tensor) -> bool:
+    is_large = tensor.is_cpu and tensor.numel() >= THINNED_FROM and tensor.layout is torch.strided
+    return is_large and tensor.dtype in (torch.float32, torch.bfloat16) and tensor.is_contiguous()
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    blocks = tensor.detach().view(-1).unfold(0, BLOCK, BLOCK * EVERY)
+    return blocks * math.sqrt(tensor.numel() / blocks.numel())
 
 
 def has_norm(tensor: Tensor) -> bool:

@@ -80,6 +80,7 @@ from orch_runtime.worker.step.alignment import Place
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.failure_comparison import FailureComparison
 from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.step.gradient_norms import thinned
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.step.step_end import StepEnd, StepWork
@@ -601,7 +602,8 @@ class StepDriver:
         """
         end, reducer = self._end, self._state.reducer
         while self._stepper.entered is not None:
-            task, work = self._wait_for_task(), self.work
+            task, work, group = self._wait_for_task(), self.work, self._links.group
+            sent_before = 0 if group is None else group.bytes_sent
             try:
                 match task:
                     # 1. Passes: one for each shard that is assigned to this worker.
@@ -613,10 +615,10 @@ class StepDriver:
                         self.is_in_pass = True
                         yield shard
                         self.is_in_pass = False
+                        self.curves.add_traffic(work.count_traffic(group, sent_before))  # rounds that overlapped it
                     case Reduce(_, assignment, me):
-                        group, keep = self._links.group, self._state.wants_results
+                        keep = self._state.wants_results
                         report = end.barrier_report(work, stop=self.stop_wanted)
-                        sent_before = 0 if group is None else group.bytes_sent
                         # 2. Reduce the gradients with all members. 3. Exchange the reports in the barrier.
                         results = reducer.finish(
                             assignment,
@@ -681,7 +683,7 @@ class StepDriver:
         if self.work.task.rehearsal:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
-        measured = self.guard.measure(grads, self.work.micro_batches)
+        measured = self.guard.measure(thinned(grads) if self.work.is_local else grads, self.work.micro_batches)
         if self.work.is_local:
             grads = [None] * len(grads)
         release = partial(self.gradients.release, grads)
