@@ -122,3 +122,12 @@ def test_a_job_of_several_buckets_equals_the_direct_computation_through_a_kill(n
     for key in logged[0]:
         assert curves[key].value.tolist() == pytest.approx([values[key] for values in logged], rel=rounding)
         assert ended.summary["final"][key] == curves[key].value[-1]
+
+
+@pytest.mark.live
+def test_with_per_worker_batches_a_strategy_sees_the_gradient_of_each_rank_unscaled(tmp_path: Path) -> None:
+    (site := tmp_path / "site").mkdir()
+    install(site, "ClipByNorm")
+    script, options = SCRIPT.with_name("one_accelerate_step.py"), ["--sync", "guide", "--per-worker-batches"]
+    ended = run_job(tmp_path, script, workers=2, shards=2, options=options, env={"PYTHONPATH": str(site)})
+    assert f"weight {-(0.5 + LIMIT) / 2:.3f}" in ended.output

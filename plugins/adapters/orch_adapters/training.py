@@ -11,6 +11,7 @@ Whatever a pass changes in the script's objects is undone when the pass ends, an
 can be computed again, and every worker ends the step with the same objects, also one that has computed nothing.
 """
 
+import math
 import sys
 import time
 from collections import defaultdict
@@ -80,7 +81,7 @@ class Training:
 
     Attributes:
         count: Returns what a loss over these inputs may be a mean over, and anything else that should be added up.
-        weigh_rank: With per-worker batches, returns the weight of one rank's pieces in the mean gradient.
+        weigh_rank: With per-worker batches, returns the weight of one rank's pieces, or None if all are equal.
         declared: Rules for merging the parts of values that the adapter knows, by name.
         merges_results: If False, a micro-batch has the results of its first part, and the adapter merges the others.
         losses: The loss of each shard's first piece in the newest step, or None if it had none.
@@ -95,7 +96,7 @@ class Training:
         self.main_statements = MainStatements(self.session, self.objects, self.state)
         self._is_compared = False  # this process's loss with those of the other workers
         self.count: Callable[[Any], Mapping[str, float]] = count_tokens
-        self.weigh_rank: Callable[[Sequence[Piece]], float] = lambda pieces: 1.0
+        self.weigh_rank: Callable[[Sequence[Piece]], float | None] = lambda pieces: None
         self.declared: dict[str, list[str]] = {}
         self.merges_results = True
         self.site = ""
@@ -301,7 +302,11 @@ class Training:
         ]
         if division is Division.RANKS:
             ranks = sum(not piece.micro_batch for piece in pieces)  # several, if there are fewer shards than ranks
-            pieces, weight = [piece._replace(scale=1 / ranks) for piece in pieces], ranks * self.weigh_rank(pieces)
+            own, pieces = self.weigh_rank(pieces), [piece._replace(scale=1 / ranks) for piece in pieces]
+            if own is None:
+                self.run.weigh(ranks * self._equal_weight())
+                return pieces, float(ranks)
+            weight = ranks * own
         elif division is not Division.NONE and (count := self.evidence.count(division)) != SAMPLES:
             weight = sum(piece.counts.get(count, 0.0) for piece in pieces)
         else:  # orch weights a pass by its samples, and a single process adds its micro-batches up
@@ -310,6 +315,14 @@ class Training:
             return [piece._replace(scale=scale) for piece, scale in zip(pieces, scales, strict=True)], len(part)
         self.run.weigh(weight)
         return pieces, weight
+
+    def _equal_weight(self) -> float:
+        """Return the weight for ``run.weigh`` that leaves the gradient unscaled, if each rank has one shard.
+
+        A plain mean is right with any weight. It gets a power of two, so that its rounding is the same in all releases.
+        """
+        samples = sum(self.sizes) / self.ranks
+        return 2.0 ** round(math.log2(samples)) if self.session.is_mean else samples
 
     def _piece(self, inputs: Any, size: int, micro_batch: int) -> Piece:
         return Piece(inputs, micro_batch, {SAMPLES: size, **self.count(inputs)})

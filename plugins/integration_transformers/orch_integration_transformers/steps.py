@@ -210,20 +210,19 @@ class Steps:
         self._training.note_loss(loss)
         return loss if self.scale == 1.0 else loss * self.scale
 
-    def _weigh_rank(self, pieces: Sequence[Piece]) -> float:
-        """Return the weight of one emulated torchrun rank's gradient in the mean over ranks.
+    def _weigh_rank(self, pieces: Sequence[Piece]) -> float | None:
+        """Return the weight of one emulated torchrun rank's gradient in the mean over ranks, or None for equal weights.
 
-        It is 1, unless the loss is divided by the number of items of all ranks: then it is proportional to the rank's
-        items.
+        If the loss is divided by the number of items of all ranks, the weight is the rank's number of items.
         """
         items = self._items(pieces)
         if items is None or not self._trainer.args.average_tokens_across_devices:
-            return 1.0
+            return None
         if self._uses_items is None and items:
             # The counts are far apart, so that their effect is far above the noise of 16-bit kernels.
             one, other = (self._probe(pieces[0], count) for count in (torch.ones_like(items), 2 * items))
             self._uses_items = abs(one - other) > 0.1 * abs(one) if one else None
-        return float(items) if self._uses_items in (True, None) else 1.0
+        return float(items) if self._uses_items in (True, None) else None
 
     def _probe(self, piece: Piece, items: torch.Tensor) -> float:
         trainer = self._trainer

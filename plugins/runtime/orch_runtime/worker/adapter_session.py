@@ -148,6 +148,11 @@ class AdapterSession:
         return self._position.has_ended
 
     @property
+    def is_mean(self) -> bool:
+        """Whether the job's sync strategy computes a plain mean."""
+        return self._steps.is_mean
+
+    @property
     def is_stopped(self) -> bool:
         """Whether training has ended because the job was asked to stop."""
         return self._steps.over == "stop"
