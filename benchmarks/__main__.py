@@ -82,6 +82,7 @@ BENCHMARKS = (
     Benchmark("real-models", "throughput.py", f"--only {REAL} --pairs 16", None),
     Benchmark("checks", "throughput.py", "--batch 96 --only orch-loader mlp-1m llama-lora --pairs 2 --seconds 4", None),
     Benchmark("lora-profile", "throughput.py", "--only llama-lora --pairs 32 --profile 30", None),
+    Benchmark("small-profiles", "throughput.py", "--only llama-bf16 batchnorm-53 --pairs 16 --profile 12", None),
     Benchmark("batchnorm", "throughput.py", "--only batchnorm-3 batchnorm-53 --pairs 30 --starts 2", None),
     Benchmark("real-models-1gbit", "throughput.py", f"--only {REAL} --mbit 1000 --pairs 8", None),
     Benchmark("bfloat16", "throughput.py", "--only llama-bf16-32 --pairs 10", None),
