@@ -30,7 +30,7 @@ def test_lora_in_bfloat16_stays_divided(tmp_path, monkeypatch, model, trials):
     assert "may differ" not in ended.output
 
 
-@pytest.mark.parametrize(("loss", "weight"), [(lambda items: 2.0, 1), (lambda items: 2.0 + 5 / int(items), 50)])
+@pytest.mark.parametrize(("loss", "weight"), [(lambda items: 2.0, None), (lambda items: 2.0 + 5 / int(items), 50)])
 def test_noise_does_not_decide_whether_a_rank_is_weighted_by_its_items(loss, weight):
     noise = iter([1.0, 1.01])
     steps = SimpleNamespace(
