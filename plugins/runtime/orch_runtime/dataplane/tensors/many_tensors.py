@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 _untracked = torch._C._AutoDispatchBelowADInplaceOrView
-_MARKS_SEVERAL = torch.__version__ >= "2.5"
+_MARKS_SEVERAL = torch.__version__ >= "2.6"  # 2.4 takes only one tensor in a call
 
 
 def concatenated(tensors: Sequence[Any]) -> Tensor | None:
