@@ -465,6 +465,40 @@ def test_a_leader_of_whom_nobody_wants_anything_still_gives_signs_of_life() -> N
     asyncio.run(scenario())
 
 
+def test_hosts_get_the_progress_of_undisturbed_training_only_with_the_heartbeat() -> None:
+    async def scenario() -> None:
+        async with on(Stage(rule=keep_running)) as stage:
+            await elected(stage)
+            await await_until(lambda: stage.board.progress is not None)
+            stage.board.show = show = Mock(wraps=stage.board.show)
+            for sequence in range(1, 11):
+                if sequence == 10:
+                    await stage.leader.command("stop", {})
+                stage.now += 0.125
+                stage.leader.post(worker_status("w0.1", sequence))
+                await await_until(lambda sequence=sequence: show.call_count == sequence)
+            assert [at for at, call in enumerate(show.call_args_list, 1) if call.kwargs["to_hosts"]] == [4, 8, 10]
+
+    def keep_running(state: ClusterState, *_: object) -> NextClusterState:
+        running = replace(state, status=JobStatus.RUNNING, revision=state.revision + 1)
+        return NextClusterState(None if state.status is JobStatus.RUNNING else running)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(("deadline", "decisions"), [(60.0, 3), (0.0, 6)])
+def test_the_rules_run_in_every_second_idle_round_until_they_are_due(monkeypatch, deadline, decisions) -> None:
+    async def scenario() -> None:
+        async with on(Stage(rule=lambda *_: NextClusterState(None, deadline))) as stage:
+            counts = []  # of decisions, at the end of each round
+            monkeypatch.setattr(leader_loop._LeaderLoop, "_should_resign", lambda _: counts.append(len(stage.judged)))
+            await elected(stage)
+            await await_until(lambda: len(counts) >= 6)
+            assert counts[5] == decisions
+
+    asyncio.run(scenario())
+
+
 async def _some(board: Publisher, count: int) -> AsyncIterator[Any]:
     async for update in board.read(Audience.USER):
         yield update

@@ -7,7 +7,8 @@ send theirs again to the next leader.
 
 The loop shares its thread with consensus and with all streams. So it takes its turn with the streams
 (:mod:`orch_runtime.coordinator.turnstile`), and with many workers it rests for up to 50 ms between two rounds, unless
-an agent reports a death.
+an agent reports a death. While nothing arrives or becomes due, every second round only advances the leader's clock. The
+others run the rules, because not every rule names its deadline.
 
 If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
 may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
@@ -182,6 +183,7 @@ class _LeaderLoop:
         self._woke_at = clock()
         self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
         self._news = True  # something was received or committed since progress was last published
+        self._showed_revision: int | None = None  # of the cluster state, at that time
 
     @property
     def _state(self) -> ClusterState:
@@ -233,14 +235,15 @@ class _LeaderLoop:
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
-        leader_state = self._leader_state
+        leader_state, decides = self._leader_state, False
         while True:
-            await self._wait()
+            was_woken = await self._wait()
             self._woke_at = self._clock()
             self._collect_statuses()
             if (recalled := leader_state.recall(self._wall(), secrets.token_hex(4))) is not None:
                 await self._publish(recalled)
-            if not leader_state.listens():
+            decides = was_woken or leader_state.is_due or not decides
+            if decides and not leader_state.listens():
                 await self._execute_commands()
                 await self._replace_lost_replicas()
                 while (cluster_state := leader_state.decide(self._wall())) is not None:
@@ -262,8 +265,8 @@ class _LeaderLoop:
         since = max(self._leader_state.heard_at, self._leader_state.observed.leading_since)
         return trains and not self.resigned and self._leader_state.now - since > self.patience_s
 
-    async def _wait(self) -> None:
-        """Wait until there is something to decide.
+    async def _wait(self) -> bool:
+        """Wait for the next round, and return whether a message has arrived for it.
 
         The leader's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
         arrived, a leader that cannot keep up does not take their senders for silent.
@@ -274,8 +277,10 @@ class _LeaderLoop:
             await _until_set(self._urgent, rest_s)
         await _until_set(self._wake, wait_s - rest_s)
         await self._board.turnstile.wait()
+        was_woken = self._wake.is_set()
         self._wake.clear()
         self._urgent.clear()
+        return was_woken
 
     def _collect_statuses(self) -> None:
         consensus, known = self._consensus.status(), {*self._leader_state.workers}
@@ -353,18 +358,21 @@ class _LeaderLoop:
 
     def _publish_progress(self) -> None:
         """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
-        now = self._clock()
-        since = now - self._showed_at
-        if since < (PROGRESS_S if self._news and not self._state.is_large else HEARTBEAT_INTERVAL_S):
-            return
-        self._showed_at, self._news = now, False
-        interval_s = LARGE_JOB_HEARTBEAT_S if self._state.is_large else HEARTBEAT_INTERVAL_S
+        now, state = self._clock(), self._state
+        interval_s = LARGE_JOB_HEARTBEAT_S if state.is_large else HEARTBEAT_INTERVAL_S
         to_workers = now - self._showed_workers_at >= interval_s
+        is_wanted = (self._news or to_workers) and not state.is_large
+        if now - self._showed_at < (PROGRESS_S if is_wanted else HEARTBEAT_INTERVAL_S):
+            return
+        # Each message makes an agent interrupt a worker, for which all other workers then wait.
+        trains = state.status is JobStatus.RUNNING and state.finished is None
+        to_hosts = to_workers or state.is_large or not trains or state.revision != self._showed_revision
+        self._showed_at, self._showed_revision, self._news = now, state.revision, False
         if to_workers:
             self._showed_workers_at = now
         progress = self.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
         progress = self._leader_state.timed(progress, self._consensus.status().id, self._wall())
-        self._board.show(progress, to_workers=to_workers)
+        self._board.show(progress, to_workers=to_workers, to_hosts=to_hosts)
         self._measure(self._state, now)
 
     def _measure(self, cluster_state: ClusterState, now: float) -> None:

@@ -86,10 +86,11 @@ class Publisher:
         elif before.reached_at // ADVANCES_S != cluster_state.reached_at // ADVANCES_S:
             self._announce(self._state_numbers, Audience.HOST, Audience.USER)
 
-    def show(self, progress: Progress, *, to_workers: bool = True) -> None:
-        """Publish new progress to agents, and to workers if `to_workers` is set. Workers use it only as a heartbeat."""
+    def show(self, progress: Progress, *, to_workers: bool = True, to_hosts: bool = True) -> None:
+        """Publish new progress to the user's agent and the chosen audiences. Workers use it only as a heartbeat."""
         self.progress, self._progress_bytes = progress, {}
-        self._announce(self._progress_numbers, Audience.HOST, Audience.USER, *[Audience.WORKER] * to_workers)
+        others = [Audience.HOST] * to_hosts + [Audience.WORKER] * to_workers
+        self._announce(self._progress_numbers, Audience.USER, *others)
         if to_workers and self._workers_lag:
             self._workers_lag = False
             self._announce(self._state_numbers, Audience.WORKER)
