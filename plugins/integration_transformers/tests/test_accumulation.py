@@ -115,5 +115,6 @@ def test_a_script_that_begins_to_read_the_sums_later_gets_a_warning(tmp_path):
 
 
 @thorough
-def test_the_guard_names_the_batch_within_a_window_that_has_a_bad_gradient(tmp_path):
-    assert "in step 9 the gradient norm is nan" in on_orch(tmp_path, "bad_gradient", code=1).output
+@pytest.mark.parametrize("words", ["bad_gradient", "bad_element --guard-opt spikes=stop"])
+def test_the_guard_names_the_batch_within_a_window_that_has_a_bad_gradient(tmp_path, words):
+    assert "in step 9 the gradient norm is nan" in on_orch(tmp_path, *words.split(), code=1).output

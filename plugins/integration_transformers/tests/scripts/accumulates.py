@@ -31,6 +31,8 @@ def train():
     x = torch.randn(2 * 4 * PER_EPOCH, 6)
     middle = [torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.2)] if KIND == "stateful" else []
     model = torch.nn.Sequential(torch.nn.Linear(6, 8), *middle, torch.nn.Tanh(), torch.nn.Linear(8, 1))
+    if KIND == "bad_element":
+        model.large = torch.nn.Parameter(torch.zeros(1 << 20))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     rows = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True), torch.arange(len(x)))
     loader = torch.utils.data.DataLoader(rows, 4)
@@ -49,6 +51,8 @@ def train():
                     loss = loss * (1 + Path("counter").stat().st_size / 100)
                 if KIND == "bad_gradient" and batch == 9:
                     loss = loss + (0 * loss).sqrt()
+                if KIND == "bad_element":  # which an estimate of the norm would not read
+                    loss = loss + (0 * model.large[5000] + (batch != 9)).sqrt()
                 maybe_die(str(batch))
                 accelerator.backward(loss)
                 maybe_die(f"{batch}+")

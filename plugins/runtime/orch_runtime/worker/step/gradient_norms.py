@@ -17,7 +17,7 @@ from orch_runtime.dataplane.tensors.side_stream import moment
 
 SMALL = 4096  # elements; a copy of so few costs less than a torch call
 THINNED_FROM = 1 << 20  # elements
-BLOCK, EVERY = 1021, 16  # `thinned` keeps one block in EVERY. Its length is prime, so that it meets all columns
+BLOCK, EVERY = 1021, 16  # `thinned` keeps one block in EVERY. Its length is prime, so that the columns vary by row
 
 
 class HostCopy:
@@ -76,7 +76,7 @@ class SmallGradients:
 
 
 def thinned(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Replace each large CPU gradient by an evenly spaced sample that is scaled to about the same norm.
+    """Replace each large CPU gradient by a short vector of about the same norm, computed from an evenly spaced sample.
 
     This is for sums that are still accumulating, and will be measured whole when they are complete.
     """
@@ -90,7 +90,7 @@ def _is_slow_to_read(tensor: Tensor) -> bool:
 
 def _sample(tensor: Tensor) -> Tensor:
     blocks = tensor.detach().view(-1).unfold(0, BLOCK, BLOCK * EVERY)
-    return blocks * math.sqrt(tensor.numel() / blocks.numel())
+    return torch.linalg.vector_norm(blocks, dim=1) * math.sqrt(tensor.numel() / blocks.numel())
 
 
 def has_norm(tensor: Tensor) -> bool:

@@ -683,7 +683,8 @@ class StepDriver:
         if self.work.task.rehearsal:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
-        measured = self.guard.measure(thinned(grads) if self.work.is_local else grads, self.work.micro_batches)
+        is_estimated = self.work.is_local and self.guard.accepts_estimates
+        measured = self.guard.measure(thinned(grads) if is_estimated else grads, self.work.micro_batches)
         if self.work.is_local:
             grads = [None] * len(grads)
         release = partial(self.gradients.release, grads)

@@ -120,6 +120,7 @@ class StepGuard:
         self._findings: tuple[Finding, ...] = ()
         self._is_in_step = False  # a step has been applied here, and its post-backward code has not ended
         self.is_skipped = False  # that step
+        self.accepts_estimates = spec.guard_options.get("spikes") != "stop"  # an estimated norm must not end a job
         self.report: StepReport | None = None  # of the last applied step, if the plugin has judged it
         self.spent_s = 0.0  # the script thread's time in this object so far
 
