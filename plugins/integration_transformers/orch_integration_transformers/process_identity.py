@@ -47,18 +47,20 @@ def stand_alone() -> None:
 
     @functools.wraps(plain)
     def make(self: Any, *args: Any, **options: Any) -> None:
-        is_new, rank = not PartialState._shared_state, os.environ.pop(HIDDEN, None)
+        if PartialState._shared_state:  # Accelerate calls this for each batch, and reads the variables only once
+            plain(self, *args, **options)
+            return
+        rank = os.environ.pop(HIDDEN, None)
         binds_cores, affinity = parse_flag_from_env(AFFINITY, default=False), os.environ.pop(AFFINITY, None)
         try:
             plain(self, *args, **options)
         finally:
             os.environ.update({name: value for name, value in ((HIDDEN, rank), (AFFINITY, affinity)) if value})
-        if is_new and binds_cores:
+        if binds_cores:
             _bind_to_device()
-        if is_new:
-            PartialState._shared_state.update(
-                process_index=int(os.environ.get("RANK", "0")), local_process_index=int(rank or "0")
-            )
+        PartialState._shared_state.update(
+            process_index=int(os.environ.get("RANK", "0")), local_process_index=int(rank or "0")
+        )
 
     PATCH.set(PartialState, "__init__", make)
     PATCH.set(PartialState, "is_local_main_process", PartialState.is_main_process)

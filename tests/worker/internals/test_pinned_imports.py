@@ -90,6 +90,14 @@ def test_a_linked_script_is_pinned_with_the_modules_beside_its_target(project):
     assert project.run() == ["1", "1"]
 
 
+def test_a_package_is_found_through_a_link_after_its_folder_has_been_renamed(project):
+    project.write({"models_v2/__init__.py": "V=1"})
+    (project.folder / "models").symlink_to("models_v2")
+    project.pin({"train.py": "import models; print(models.V)"})
+    (project.folder / "models_v2").rename(project.folder / "old")
+    assert project.run() == ["1"]
+
+
 def test_added_modules_are_not_imported_but_ignored_ones_are(project):
     script = """
         import colorsys, importlib, os, pkgutil

@@ -85,6 +85,7 @@ class PinnedProject:
         if script and stored.script:
             self._sources[located(script)] = self._sources[os.path.realpath(script)] = stored.files[stored.script]
         self._file_names = {os.path.basename(path) for path in self._sources}
+        self._folder_names = {*map(os.path.basename, self.folders)}
         self.generates_since: float | None = time.clock_gettime(CLOCK_REALTIME_COARSE)
         self._reported: set[str] = set()
 
@@ -95,6 +96,11 @@ class PinnedProject:
     def add(self, path: str, source: bytes) -> None:
         self._sources[path] = self._imported[path] = source
         self._file_names.add(os.path.basename(path))
+        self._folder_names.add(os.path.basename(os.path.dirname(path)))
+
+    def may_have(self, name: str) -> bool:
+        """Return whether a stored module or folder has this name, without asking the file system."""
+        return name in self._folder_names or f"{name}.py" in self._file_names
 
     def pin_import(self, path: str) -> None:
         """Pin a module that the script has found by itself, for example after extending `sys.path`."""
@@ -231,10 +237,12 @@ class _PinnedFinder(FileFinder):
 
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
         assert _project is not None
-        stem = os.path.join(self.path, fullname.rpartition(".")[2])
+        stem = os.path.join(self.path, name := fullname.rpartition(".")[2])
+        found = super().find_spec(fullname, target)
+        if found is None and not _project.may_have(name) and not os.path.islink(stem):
+            return None  # quickly, because some libraries look for optional packages in every step
         if _stored(init := os.path.join(stem, INIT)) is not None:
             return importlib.util.spec_from_file_location(fullname, init, submodule_search_locations=[stem])
-        found = super().find_spec(fullname, target)
         origin = None if found is None else found.origin
         if origin is not None and not _project.hides(origin):
             return found
