@@ -16,6 +16,7 @@ import itertools
 import json
 import os
 import pkgutil
+import re
 import socket
 import subprocess
 import sys
@@ -26,7 +27,7 @@ from typing import Any
 
 from orch_core import timeouts
 from orch_runtime.agent.spawn import exec_wrapper
-from orch_runtime.agent.spawn.malloc_tunables import malloc_tunables
+from orch_runtime.agent.spawn.malloc_tunables import SHARDED_MODELS, malloc_tunables
 from orch_runtime.local.shared_memory import memory_file
 from orch_testing.die_with_parent import end_with_parent
 from tests.support import preloads
@@ -53,6 +54,7 @@ STARTS_PROCESSES = "TEST_STARTS_PROCESSES"  # a variable
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": malloc_tunables()}
+SHARDED_JOB = re.compile(r"--procs-per-worker[ =](?!1\b)")  # its workers get other settings of malloc
 #: What the template sets up in each process.
 ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUSERBASE", "PYTHONUTF8")
 #: A PYTHONPATH that is known to have neither start-up code nor any of the template's modules.
@@ -94,13 +96,15 @@ class Template:
         self._derived: dict[object, Template] = {}
         self._parent = os.getpid()  # of all that the template forks, so a fork of this process cannot use it
         self._process: subprocess.Popen[bytes] | None = None
-        self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"} | SETTLED
+        self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"}
+        if not self._is_of_job:  # otherwise this process still has the environment of the template that forked it
+            self._environment |= SETTLED
 
     def fits(self, environment: Mapping[str, str]) -> bool:
         """Return whether a process with this environment can be forked from the template."""
         if os.getpid() != self._parent or sum(len(os.fsencode(k + v)) + 2 for k, v in environment.items()) > ROOM:
             return False
-        if any(environment.get(name, value) != value for name, value in SETTLED.items()):
+        if any(environment[name] != self._environment[name] for name in SETTLED if name in environment):
             return False
         if self._is_of_job and timeouts.factor_in(environment) != timeouts.FACTOR:
             return False
@@ -109,14 +113,20 @@ class Template:
             names.remove("PYTHONPATH")
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
 
-    def with_timeouts(self, environment: Mapping[str, str]) -> "Template":
-        """Return a template that has imported orch with the timeout factor of `environment`."""
-        if (factor := timeouts.factor_in(environment)) == timeouts.factor_in(self._environment):
+    def with_settings(self, command: Sequence[str], environment: Mapping[str, str]) -> "Template":
+        """Return a template with the timeout factor of `environment`, and the allocator of the command's workers."""
+        usual = SHARDED_MODELS if SHARDED_JOB.search(" ".join(command)) else ""
+        changed = (
+            {"GLIBC_TUNABLES": SHARDED_MODELS} if environment.get("GLIBC_TUNABLES", usual) == SHARDED_MODELS else {}
+        )
+        if (factor := timeouts.factor_in(environment)) != timeouts.factor_in(self._environment):
+            changed[timeouts.VARIABLE] = str(factor)
+        if self._is_of_job or not changed:
             return self
-        if factor not in self._derived:
-            self._derived[factor] = other = Template()
-            other._environment = self._environment | {timeouts.VARIABLE: str(factor)}
-        return self._derived[factor]
+        if (key := frozenset(changed.items())) not in self._derived:
+            self._derived[key] = other = Template()
+            other._environment, other._parent = self._environment | changed, self._parent
+        return self._derived[key]
 
     def preloading(self, modules: Sequence[str], environment: Mapping[str, str]) -> "Template":
         """Return a template that has also imported `modules`, with those variables of `environment` that they read."""
@@ -191,7 +201,8 @@ class Popen(subprocess.Popen[Any]):
         environment = os.environ if env is None else env
         plain = (executable, shell, gid, gids, uid, umask) == (None, False, None, None, None, -1) and group in (-1, 0)
         known = plain and close_fds and preexec_fn in (None, end_with_parent) and is_ours(command)
-        if cold or not known or _is_on_other_host() or not _template.fits(environment):
+        template = _template.with_settings(command, environment) if known and not cold else None
+        if template is None or _is_on_other_host() or not template.fits(environment):
             options = (executable, preexec_fn, close_fds, pass_fds, cwd, env)
             super()._execute_child(args, *options, *rest)  # type: ignore[misc]
             return
@@ -208,8 +219,7 @@ class Popen(subprocess.Popen[Any]):
         )
         given = [number if pipe == -1 else pipe for number, pipe in enumerate((pipes[0], pipes[3], pipes[5]))]
         modules = preloads.modules_for(command, cwd or ".", environment)
-        template = _template.with_timeouts(environment).preloading(modules, environment)
-        self.pid = template.fork(order, cwd or ".", [*given, *pass_fds])
+        self.pid = template.preloading(modules, environment).fork(order, cwd or ".", [*given, *pass_fds])
         self._child_created = True
         self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
 

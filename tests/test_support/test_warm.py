@@ -119,6 +119,24 @@ def test_a_python_path_prevents_a_fork_only_if_it_could_change_the_template(star
     assert start(False, program=program, env={"PYTHONPATH": str(site)}).stdout.split() == ["found", str(is_forked)]
 
 
+STARTS_A_WORKER = """
+import os, subprocess, sys
+from orch_runtime.agent.spawn.malloc_tunables import malloc_tunables
+if sys.argv[1:]:
+    for processes in (1, 2):
+        subprocess.run([sys.executable, __file__], env=os.environ | {"GLIBC_TUNABLES": malloc_tunables(processes)})
+else:
+    print("torch" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("processes", "forked"), [("1", ["True", "False"]), ("2", ["False", "True"])])
+def test_a_jobs_template_has_the_allocator_settings_of_its_workers(start, processes, forked):
+    done = start(False, "--procs-per-worker", processes, program=STARTS_A_WORKER, env={warm.STARTS_PROCESSES: "1"})
+    assert done.stdout.split() == forked
+
+
 @pytest.mark.skipif(netns.why_not() is not None, reason=str(netns.why_not()))
 def test_it_is_forked_on_another_host_too(tmp_path, monkeypatch):
     script = tmp_path / "where.py"
