@@ -24,7 +24,7 @@ def wait_saved(job: LiveJob, *, past: int, saved: int) -> int:
 
 @pytest.mark.thorough
 def test_the_same_command_after_each_power_cut_loses_no_progress(tmp_path: Path) -> None:
-    """Also if later runs of the job finish, which makes room for the next ones."""
+    """Also if later runs of the job finish."""
     options = ["--checkpoint-every", "5", "--coordinators", "1"]
 
     def runs() -> dict[str, int]:
@@ -43,7 +43,7 @@ def test_the_same_command_after_each_power_cut_loses_no_progress(tmp_path: Path)
         assert ended.code == 0, ended.output[-3000:]
     best = max(interrupted, key=interrupted.__getitem__)
     assert f"--resume-from {best} continues it" in ended.output
-    assert len(runs()) == 4, "of those that have finished the newest ones stay"
+    assert len(runs()) == 5, "the results of the three finished runs stay, too"
     assert runs().items() > interrupted.items()
     resumed = run_job(tmp_path, SMALL, workers=2, shards=SHARDS, options=["--resume-from", best], env={"EPOCHS": "12"})
     assert resumed.summary is not None, resumed.output[-3000:]
