@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from orch_runtime.frontend.output import job_outcome
 from orch_testing.live import HANG_S, LiveJob, run_plain
 from tests.support.updates import NEW_RATE, OLD_RATE, SCRIPT, weights_after_resuming
 
@@ -123,7 +124,8 @@ def test_an_update_survives_the_deaths_of_a_held_worker_and_of_the_leader(tmp_pa
         job.orch("stop")
         ended = job.finish()
     assert ended.code == 0, ended.output
-    assert f"train.py {NEW_RATE}\n" in ended.output, "the command that resumes the job has the new arguments"
+    assert "to continue: orch resume live\n" in ended.output
+    assert job_outcome.read(job.home / job.name).command.endswith(f"train.py {NEW_RATE}"), "with the new arguments"
     if "--procs-per-worker" not in options:  # slices of a shard have other bits
         expected = weights_after_resuming(tmp_path / "plain", done["step"], ended.summary["steps"], shards=SHARDS)
         assert ended.summary["weights_sha256"] == expected
