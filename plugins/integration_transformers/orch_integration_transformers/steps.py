@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, IterableDataset
 
 from orch_adapters import Generators, Outcome, Piece, Training, as_data_loader, count_tokens, sample_checksum
@@ -73,6 +74,18 @@ class TrainLoader:
         self.newest = None
         for self.newest in self._training.batches(self.steps):  # noqa: B020 - the attribute is the loop's variable
             yield self.newest
+
+
+class _UseOf(TorchFunctionMode):
+    """A context that records whether a tensor is an argument of any PyTorch function, alone or in a list."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self.tensor, self.is_used = tensor, False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        for given in (*args, *(kwargs or {}).values()):
+            self.is_used |= any(one is self.tensor for one in (given if isinstance(given, list | tuple) else [given]))
+        return func(*args, **(kwargs or {}))
 
 
 class Steps:
@@ -219,9 +232,13 @@ class Steps:
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return None
         if self._uses_items is None and items:
+            piece, least = next(piece for piece in pieces if piece.counts[ITEMS]), torch.ones_like(items)
+            if not (loss := self._probe(piece, least)):  # no count changes that value, but it may have a gradient
+                with (use := _UseOf(least)):
+                    self._probe(piece, least)
+                return float(items) if use.is_used else None
             # The counts are far apart, so that their effect is far above the noise of 16-bit kernels.
-            one, other = (self._probe(pieces[0], count) for count in (torch.ones_like(items), 2 * items))
-            self._uses_items = abs(one - other) > 0.1 * abs(one) if one else None
+            self._uses_items = abs(loss - self._probe(piece, 2 * items)) > 0.1 * abs(loss)
         return float(items) if self._uses_items in (True, None) else None
 
     def _probe(self, piece: Piece, items: torch.Tensor) -> float:

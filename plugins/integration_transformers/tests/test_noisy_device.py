@@ -39,4 +39,4 @@ def test_noise_does_not_decide_whether_a_rank_is_weighted_by_its_items(loss, wei
         _items=lambda pieces: torch.tensor(50),
         _probe=lambda piece, items: loss(items) * next(noise),
     )
-    assert Steps._weigh_rank(steps, [None]) == weight
+    assert Steps._weigh_rank(steps, [SimpleNamespace(counts={"items": 50})]) == weight

@@ -50,3 +50,11 @@ def test_per_worker_batches_are_those_of_torchrun(tmp_path, monkeypatch, script,
     options = ["--per-worker-batches", "--shards", "2"]
     _, alone = on_orch(tmp_path / "alone", script, *args, workers=1, options=options, env=ENVIRONMENT)
     assert killed.summary["weights_sha256"] == alone.summary["weights_sha256"]
+
+
+@thorough
+@pytest.mark.parametrize("mean_over", ["ranks", "tokens"])
+def test_ranks_with_a_loss_of_zero_are_weighted_as_under_torchrun(tmp_path, mean_over):
+    command = SCRIPTS / "zero_loss.py", mean_over
+    found, _ = on_orch(tmp_path / "orch", *command, options=["--per-worker-batches"], env=ENVIRONMENT)
+    assert found == pytest.approx(reference(tmp_path / "torchrun", *command, processes=2, env=ENVIRONMENT), abs=1e-6)
