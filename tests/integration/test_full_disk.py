@@ -55,7 +55,9 @@ def test_the_other_hosts_learn_of_a_full_disk_and_the_weights_do_not(tmp_path):
         os.kill(next(row["pid"] for row in status["workers"] if row["host"] == "b"), signal.SIGKILL)
         job.wait_until_told("a", "the disk of b that holds")
         (tmp_path / "gate").touch()
-        assert (job.end("a"), job.end("b")) == (0, 0), job.outputs()
+        assert (job.end("a"), job.end("b")) == (0, 1), job.outputs()  # b cannot see a final checkpoint
+    assert "unless `orch checkpoint ls` on another host shows" in job.output("b")
+    assert "-step-000000150-" in json.loads((tmp_path / "a.json").read_text())["final_checkpoint"]
     summary = json.loads((tmp_path / "b.json").read_text())
     assert (summary["weights_sha256"], summary["restarts"]) == (plain_weights(SMALL, EPOCHS=env["EPOCHS"]), 1)
     assert [job.output(name).count(FULL) for name in "ab"] == [1, 1]

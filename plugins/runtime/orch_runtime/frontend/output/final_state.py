@@ -26,6 +26,7 @@ from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.checkpoint.names import run_id
 
 LOOK_S = 20.0  # the longest wait for one store
+ELSEWHERE = ", unless `orch checkpoint ls` on another host shows that it has the final checkpoint"
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +59,8 @@ def judge(summary: Summary, job: JobFile, home: Path, role: Role, *, has_failed_
         return replace(summary, warnings=(*summary.warnings, *_warnings(place, job)))
     if role is Role.PART and not has_failed_to_save:
         return summary
-    return failed(summary, _why_missing(summary, job, home))
+    may_be_elsewhere = role is Role.PART and not scheme_of(job.spec.checkpoint)
+    return failed(summary, _why_missing(summary, job, home) + ELSEWHERE * may_be_elsewhere)
 
 
 def failed(summary: Summary, message: str) -> Summary:
