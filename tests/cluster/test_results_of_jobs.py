@@ -86,9 +86,8 @@ def test_the_state_outlives_the_hosts_after_a_stop_a_preemption_a_failure_and_th
         assert site.export("best")[0] == 4
         step, weights = site.export()
         torch.testing.assert_close(torch.load(site.saved_files / "model.pt"), weights, rtol=0, atol=0)
-    pooled = [
-        tensor_pool.sha256_of(f"{tensor_pool.POOL}{one.name}") for one in site.home.glob("*/checkpoints/tensors/*")
-    ]
+        tensors = [*site.home.glob("*/checkpoints/tensors/*")]  # with Ray, that folder is deleted with the site
+    pooled = [tensor_pool.sha256_of(f"{tensor_pool.POOL}{one.name}") for one in tensors]
     assert len({*pooled}) == len(pooled) >= (store == "folder"), "each frozen tensor is stored once"
     if launcher in ("scratch", "kubernetes"):
         assert "of another experiment" in [one.read_text("latin-1") for one in site.home.glob("*/replaced/*/model.pt")]

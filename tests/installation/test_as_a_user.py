@@ -190,6 +190,7 @@ def test_the_quick_starts_install_line_works_from_nothing_and_can_be_reproduced(
 
 
 @pytest.mark.thorough
+@pytest.mark.clock  # each part of the self-test has a time limit
 def test_the_self_test_passes_as_in_the_notebook_and_on_a_simulated_device(repository, build_tools, tmp_path):
     environment = Environment(tmp_path / "venv", repository)
     environment.reuse_third_party_packages(build_tools)
