@@ -90,7 +90,8 @@ def _is_slow_to_read(tensor: Tensor) -> bool:
 
 def _sample(tensor: Tensor) -> Tensor:
     blocks = tensor.detach().view(-1).unfold(0, BLOCK, BLOCK * EVERY)
-    return torch.linalg.vector_norm(blocks, dim=1) * math.sqrt(tensor.numel() / blocks.numel())
+    norms: Tensor = torch.linalg.vector_norm(blocks, dim=1)
+    return norms * math.sqrt(tensor.numel() / blocks.numel())
 
 
 def has_norm(tensor: Tensor) -> bool:
