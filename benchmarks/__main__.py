@@ -97,7 +97,7 @@ BENCHMARKS = (
     Benchmark("sharded-hosts", "sharded_hosts.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
-    Benchmark("accumulation", "throughput.py", "--only own-8 accelerate-8 --mbit 1000 --pairs 10", None),
+    Benchmark("accumulation", "throughput.py", "--only own-8 accelerate-8 --mbit 1000 --pairs 24", None),
     Benchmark("accumulation-trainers", "throughput.py", "--only trainer-8 lightning-8 --mbit 1000 --pairs 10", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
