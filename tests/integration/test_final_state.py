@@ -65,7 +65,8 @@ def test_the_copy_in_the_jobs_folder_is_the_state_that_a_working_store_gets(tmp_
 def test_a_job_without_any_copy_fails_and_a_resume_saves_its_result(tmp_path):
     with job_in(tmp_path, "--checkpoint-every", "3", BLOCKS_COPY="1") as job:
         ended = job.finish()
-        assert (ended.code, ended.summary["status"], ended.summary["failure"]["kind"]) == (1, "failed", "checkpoint")
+        assert (ended.code, ended.summary["status"]) == (1, "failed"), ended.output[-3000:]
+        assert ended.summary["failure"]["kind"] == "checkpoint", ended.output[-3000:]
         assert "its state after step 8 could not be saved" in " ".join(ended.output.split())
         assert "could not be saved" in job.orch("history")
     repair(tmp_path)

@@ -4,9 +4,9 @@ With BLOCKS_COPY, the folder for local copies does so too. With STOP_AT, the scr
 a frozen weight, as merging an adapter does.
 """
 
+import ctypes
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -17,6 +17,17 @@ import orch_core as orch
 from orch_testing.polling import wait_until
 
 STEPS = 8
+AT_FDCWD, RENAME_EXCHANGE = -100, 2
+
+
+def turn_into_file(folder):
+    """Move `folder` away and put a file there, atomically, because a checkpoint's writer would create it again."""
+    folder.mkdir(exist_ok=True)
+    (away := folder.with_name("away")).touch()
+    if ctypes.CDLL(None, use_errno=True).renameat2(AT_FDCWD, bytes(folder), AT_FDCWD, bytes(away), RENAME_EXCHANGE):
+        raise OSError(ctypes.get_errno(), f"{folder} cannot be exchanged with a file")
+
+
 run = orch.init()
 model = torch.nn.Sequential(torch.nn.Linear(4, 100_000).requires_grad_(False), torch.nn.Linear(100_000, 2))
 if os.environ.get("SHARDED"):
@@ -29,9 +40,8 @@ for _ in run.epochs(1):
         if run.is_main and run.step == (stop_at or STEPS) - 1 and not store.with_name("repaired").exists():
             if os.environ.get("BLOCKS_COPY") and store.is_dir():
                 wait_until(lambda: any(store.glob("*/*/manifest.json")), "an earlier checkpoint", timeout_s=60)
-            with suppress(OSError):  # a pass may be repeated
-                store.rename(store.with_name("away"))
-            store.touch()
+            if not store.is_file():  # a pass may be repeated
+                turn_into_file(store)
             if os.environ.get("BLOCKS_COPY"):
                 Path(os.environ["ORCH_HOME"], "live", "unsent").touch()
         optimizer.zero_grad()
