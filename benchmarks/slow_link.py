@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from itertools import permutations
 from pathlib import Path
 
 from orch_testing.netns import Host, Hosts
@@ -20,15 +21,21 @@ START_S = 60.0
 
 
 class SlowLink:
-    """A job on two new hosts, which `stack` removes with all their processes. The job's output goes to `folder`."""
+    """A job on two new hosts, which `stack` removes with all their processes. The job's output goes to `folder`.
 
-    def __init__(self, stack: ExitStack, folder: Path, mbit: int) -> None:
+    `congestion` names a congestion control for TCP between the hosts, which no program can then change.
+    """
+
+    def __init__(self, stack: ExitStack, folder: Path, mbit: int, congestion: str = "") -> None:
         self._folder, self._hosts = folder, stack.enter_context(Hosts(("a", "b")))
         for host in self._hosts:
             if host.popen(
                 f"tc qdisc replace dev eth0 root tbf rate {mbit}mbit burst 256kb latency 50ms".split()
             ).wait():
                 raise OSError("tc could not limit the link")
+        for host, peer in permutations(self._hosts) if congestion else ():
+            if host.popen(["ip", "route", "add", peer.address, "dev", "eth0", "congctl", "lock", congestion]).wait():
+                raise OSError(f"{congestion} was refused: choose from net.ipv4.tcp_available_congestion_control")
 
     def torchrun(self, script: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start `script` under torchrun on both hosts, and return the second host's launcher."""

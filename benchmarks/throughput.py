@@ -2,7 +2,7 @@
 
     python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
                                     [--only NAME ...] [--batch 96 960] [--mbit N] [--profile SECONDS] [--json]
-                                    [--output FILE]
+                                    [--congestion NAME] [--output FILE]
 
     orch          orch run --workers N
     orch-loader   the same with an ordinary loop, like that of `plain`, over run.loader()
@@ -32,7 +32,8 @@ These run only if `--only` names them, compare orch-loader with ddp, and have a 
                    accelerate-8, trainer-8 and lightning-8 do the same under those frameworks
 
 With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
-column `bytes` is then the ratio of what a host sends per step.
+column `bytes` is then the ratio of what a host sends per step. `--congestion cubic` gives all contestants that
+congestion control. Otherwise DDP has the host's, and so does orch unless that is BBR.
 
 With `--profile`, one worker of each of orch's contestants is sampled for so many seconds after the turns, and the
 shares of its processor time are listed (`step_profile.py`).
@@ -119,7 +120,7 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
         stack.callback(gate.close)
         process: subprocess.Popen[bytes] | None
         if options.mbit:
-            link = SlowLink(stack, folder, options.mbit)
+            link = SlowLink(stack, folder, options.mbit, options.congestion)
             process = link.orch([*flags, *command]) if name.startswith("orch") else link.torchrun(command)
             gate.sent = link.sent
         elif name.startswith("orch"):
@@ -263,6 +264,7 @@ def main() -> int:
         "workers": options.workers,
         "shards": options.shards,
         "mbit": options.mbit,
+        "congestion": options.congestion or None,
         "pairs": options.pairs,
         "seconds": options.seconds,
         "starts": options.starts,
@@ -292,12 +294,15 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--batch", type=int, nargs="+", default=[96, 960], help="global batch sizes")
     parser.add_argument("--mbit", type=int, help="run on two hosts with a link of so many Mbit/s")
+    parser.add_argument("--congestion", default="", metavar="NAME", help="of TCP on that link, for all contestants")
     parser.add_argument("--profile", type=float, metavar="SECONDS", help="also sample a worker of orch for so long")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the JSON there as well")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")
     options = parser.parse_args()
     if options.mbit and options.profile:
         parser.error("leave out --profile or --mbit: on a simulated host, py-spy counts waiting threads too")
+    if options.congestion and not options.mbit:
+        parser.error("--congestion applies to the link between two hosts: add --mbit 1000")
     if options.mbit and (why := netns.why_not()):
         print(f"--mbit needs simulated hosts: {why}", file=sys.stderr)
         sys.exit(NOT_HERE)

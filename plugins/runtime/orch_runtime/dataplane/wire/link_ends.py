@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from orch_core.network.links import configure
+from orch_runtime.dataplane.wire.congestion_control import avoid_bbr_nearby
 from orch_runtime.dataplane.wire.tcp_framing import CAN_READ, Receiver, Sender
 from orch_runtime.local.peer_memory import Neighbour
 
@@ -50,6 +51,8 @@ class LinkEnds:
         self._sockets += self._bell or ()
         for sock in self._sockets:
             configure(sock)
+        for link in links.values():
+            avoid_bbr_nearby(link.sender)
 
     def sender(self, peer: int) -> Sender:
         """Return the end that sends to `peer`, and start dialling if it is new."""
@@ -75,6 +78,7 @@ class LinkEnds:
 
     def add_outgoing(self, peer: int, sock: socket.socket, *, is_reader: bool) -> None:
         """Take over the connection that was dialled to `peer`. Any thread may call this."""
+        avoid_bbr_nearby(sock)
         self._hand_over(sock, partial(self._connect_sender, peer, sock, is_reader))
 
     def add_incoming(self, peer: int, sock: socket.socket, neighbour: Neighbour | None) -> None:

@@ -1,0 +1,33 @@
+"""The choice of TCP's congestion control for the links that carry gradients.
+
+BBR limits the data in flight by the path's shortest round trip. An exchange fills a link in both directions, so
+acknowledgements queue behind the peer's data, and on a local network they take many times that long. BBR then leaves
+the link idle for a part of each exchange. On a long path it copes better with loss than the alternatives, so it stays.
+"""
+
+import socket
+import struct
+from contextlib import suppress
+
+NEARBY_US = 1000  # the longest round trip that counts as a local network
+LOSS_BASED = (b"cubic", b"reno")  # Linux's default, and the one that it permits every user to choose
+
+_NAME_BYTES = 16
+_SHORTEST_ROUND_TRIP = struct.Struct("=148xI")  # tcpi_min_rtt in the kernel's struct tcp_info, in microseconds
+
+
+def avoid_bbr_nearby(sock: socket.socket) -> None:
+    """Switch a connected socket from BBR to a loss-based algorithm, if its peer is on the local network."""
+    for name in LOSS_BASED if _has_bbr_nearby(sock) else ():
+        with suppress(OSError):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
+            return
+
+
+def _has_bbr_nearby(sock: socket.socket) -> bool:
+    try:
+        name = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES)
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SHORTEST_ROUND_TRIP.size)
+        return name.startswith(b"bbr") and _SHORTEST_ROUND_TRIP.unpack(info)[0] <= NEARBY_US
+    except (OSError, struct.error):  # it is no TCP socket, or a sandbox hides these options
+        return False
