@@ -48,6 +48,7 @@ class Benchmark:
 
 
 REAL = "resnet18 llama-lora llama-bf16"
+ACCELERATE = "--only accelerate-8 --mbit 1000 --pairs 8"
 BENCHMARKS = (
     Benchmark("recovery", "recovery.py", "--kills 10", "--kills 3 --epochs 150"),
     Benchmark("failover", "failover.py", "--kills 5", "--kills 2 --epochs 100"),
@@ -97,7 +98,9 @@ BENCHMARKS = (
     Benchmark("sharded-hosts", "sharded_hosts.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
-    Benchmark("accumulation", "throughput.py", "--only own-8 accelerate-8 --mbit 1000 --pairs 24", None),
+    Benchmark("accumulation", "throughput.py", f"{ACCELERATE} --starts 4", None),
+    Benchmark("accumulation-cubic", "throughput.py", f"{ACCELERATE} --starts 2 --congestion cubic", None),
+    Benchmark("accumulation-steps", "throughput.py", "--only own-8 --mbit 1000 --pairs 6 --starts 2", None),
     Benchmark("accumulation-trainers", "throughput.py", "--only trainer-8 lightning-8 --mbit 1000 --pairs 10", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
