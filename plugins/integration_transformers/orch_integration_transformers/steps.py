@@ -97,6 +97,7 @@ class Steps:
         self._outcomes: Sequence[Outcome] = ()
         self._has_computed = False  # a piece of the present step
         self._uses_items: bool | None = None
+        self._assumed_uses: set[bool] = set()  # before that was known
         self._main_input: str | None = None
         self._ops_per_element = 0
         self._may_read_data = own_data.is_possible(trainer)  # until `_check_preparation` has passed
@@ -231,15 +232,27 @@ class Steps:
         items = self._items(pieces)
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return None
-        if self._uses_items is None and items:
-            piece, least = next(piece for piece in pieces if piece.counts[ITEMS]), torch.ones_like(items)
-            if not (loss := self._probe(piece, least)):  # no count changes that value, but it may have a gradient
-                with (use := _UseOf(least)):
-                    self._probe(piece, least)
-                return float(items) if use.is_used else None
-            # The counts are far apart, so that their effect is far above the noise of 16-bit kernels.
-            self._uses_items = abs(loss - self._probe(piece, 2 * items)) > 0.1 * abs(loss)
-        return float(items) if self._uses_items in (True, None) else None
+        uses_items = self._uses_items
+        if uses_items is None:
+            uses_items = not items or self._test_use_of_items(pieces, items)
+            self._assumed_uses.add(uses_items)
+            if len(self._assumed_uses) > 1:
+                self._training.session.warn(
+                    "a rank whose first batches had no tokens or a loss of 0 was weighted otherwise than under "
+                    "torchrun, so the weights may differ: to avoid that, start the job with `orch torchrun`"
+                )
+        return float(items) if uses_items else None
+
+    def _test_use_of_items(self, pieces: Sequence[Piece], items: torch.Tensor) -> bool:
+        """Return whether the loss depends on the number of items, and remember the answer if it is certain."""
+        piece, least = next(piece for piece in pieces if piece.counts[ITEMS]), torch.ones_like(items)
+        if not (loss := self._probe(piece, least)):  # no count changes that value, but it may have a gradient
+            with (use := _UseOf(least)):
+                self._probe(piece, least)
+            return use.is_used
+        # The counts are far apart, so that their effect is far above the noise of 16-bit kernels.
+        self._uses_items = abs(loss - self._probe(piece, 2 * items)) > 0.1 * abs(loss)
+        return self._uses_items
 
     def _probe(self, piece: Piece, items: torch.Tensor) -> float:
         trainer = self._trainer

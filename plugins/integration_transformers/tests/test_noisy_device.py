@@ -1,12 +1,10 @@
 """The Trainer on a device whose sums depend on the batch's shape and vary from run to run."""
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 
-from orch_integration_transformers.steps import Steps
 from orch_testing.live import LiveJob
 from tests.support import preloads
 
@@ -28,15 +26,3 @@ def test_lora_in_bfloat16_stays_divided(tmp_path, monkeypatch, model, trials):
     assert ended.code == 0, ended.output[-4000:]
     assert f"after {trials} trials: divided=True" in ended.output
     assert "may differ" not in ended.output
-
-
-@pytest.mark.parametrize(("loss", "weight"), [(lambda items: 2.0, None), (lambda items: 2.0 + 5 / int(items), 50)])
-def test_noise_does_not_decide_whether_a_rank_is_weighted_by_its_items(loss, weight):
-    noise = iter([1.0, 1.01])
-    steps = SimpleNamespace(
-        _trainer=SimpleNamespace(args=SimpleNamespace(average_tokens_across_devices=True)),
-        _uses_items=None,
-        _items=lambda pieces: torch.tensor(50),
-        _probe=lambda piece, items: loss(items) * next(noise),
-    )
-    assert Steps._weigh_rank(steps, [SimpleNamespace(counts={"items": 50})]) == weight

@@ -1,0 +1,47 @@
+"""A rank's gradient is weighted by its tokens exactly if the Trainer's loss is divided by their number."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from orch_integration_transformers.steps import Steps
+
+
+def weigh(*batches):
+    """Return one rank's weights and the warnings, for pairs of a token count and the loss as a function of it."""
+    steps, warnings = Steps.__new__(Steps), []
+    steps._trainer = SimpleNamespace(args=SimpleNamespace(average_tokens_across_devices=True, device="cpu"))
+    steps._training = SimpleNamespace(ranks=1, session=SimpleNamespace(warn=warnings.append))
+    steps._uses_items, steps._assumed_uses = None, set()
+    steps._probe = lambda piece, items: piece.loss(items)
+    pieces = [SimpleNamespace(counts={"items": tokens}, loss=loss) for tokens, loss in batches]
+    return [steps._weigh_rank([piece]) for piece in pieces], warnings
+
+
+def divided(items):
+    return 2.0 + 5 / int(items)
+
+
+def undivided(items):
+    return 2.0
+
+
+@pytest.mark.parametrize(("loss", "weight"), [(undivided, None), (divided, 50)])
+def test_noise_does_not_decide_whether_a_rank_is_weighted_by_its_items(loss, weight):
+    noise = iter([1.0, 1.01])
+    assert weigh((50, lambda items: loss(items) * next(noise))) == ([weight], [])
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "weights", "warnings"),
+    [
+        ((7, lambda items: float(0 / items)), divided, [7, 50], 0),
+        ((7, lambda items: 0.0), undivided, [None, None], 0),
+        ((7, lambda items: 0.0), divided, [None, 50], 1),
+        ((0, divided), divided, [0, 50], 0),
+        ((0, undivided), undivided, [0, None], 1),
+    ],
+)
+def test_an_assumption_about_the_first_batch_is_reported_if_it_proves_wrong(first, later, weights, warnings):
+    found, warned = weigh(first, (50, later))
+    assert (found, len(warned)) == (weights, warnings)
