@@ -3,6 +3,7 @@
 import json
 import sys
 import time
+from pathlib import Path
 
 import click
 
@@ -11,6 +12,8 @@ from orch_runtime.cli.job_status import StatusReader
 from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.frontend.options.shared import json_option, shown_job_option
 from orch_runtime.frontend.output import job_history
+from orch_runtime.frontend.output.job_outcome import LEFT
+from orch_runtime.history.run import KILLED
 from orch_runtime.status_types import StatusJson
 
 WATCH_S = 1.0
@@ -48,6 +51,9 @@ def command(
         reader = StatusReader(path, inspector.inspect_at if watch else None)
         while True:
             status, _ = reader.read()
+            if watch and (other := _surviving_part(path, job, status)) is not None:
+                path, reader = other, StatusReader(other, inspector.inspect_at)
+                continue
             runs = runs or status["status"] not in FINAL  # on other hosts
             if continued:
                 status["continues"] = continued
@@ -67,6 +73,14 @@ def command(
             if not watch or status["status"] in FINAL:
                 sys.exit(0 if runs or within_s is not None else NOTHING_RUNS)  # with which scripts wait for a job's end
             time.sleep(WATCH_S)
+
+
+def _surviving_part(path: Path, job: str | None, status: StatusJson) -> Path | None:
+    """Return another host's folder of the job, if `status` only shows that the host of `path` is gone."""
+    if (status.get("end") or {}).get("how") not in (KILLED, LEFT):
+        return None
+    other = folder.find(path.parent, job or folder.job_of(path))
+    return other if other != path and folder.is_living(other) else None
 
 
 def _has_progressed(status: StatusJson, within_s: float) -> bool:

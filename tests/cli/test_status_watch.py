@@ -1,0 +1,47 @@
+"""`orch status --watch` follows a job whose hosts share a file system, and not one of those hosts."""
+
+import json
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from orch_core.contracts.errors import Unreachable
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder
+from orch_runtime.cli import job_client, job_status
+from orch_runtime.cli.commands import status
+
+
+def unreachable(*_):
+    raise Unreachable("no coordinator answers")
+
+
+@pytest.mark.parametrize(
+    ("options", "summary", "expected"),
+    [
+        ([], None, ["starting", "starting", "failed"]),
+        (["--job", "far"], None, ["starting", "starting", "failed"]),
+        (["--job", "far"], {"status": "stopped", "left": True}, ["starting", "starting", "failed"]),
+        (["--job", "far"], {"status": "finished"}, ["starting", "finished"]),
+        (["--job", "far@b"], None, ["starting", "failed"]),
+    ],
+)
+def test_a_watch_outlives_the_host_whose_folder_it_began_with(tmp_path, monkeypatch, options, summary, expected):
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr(job_client, "inspect", unreachable)
+    monkeypatch.setattr(job_status, "ENDING_S", 0)
+    with closing(folder.claim(tmp_path, "far@a")) as first, closing(folder.claim(tmp_path, "far@b")) as second:
+        second.write(first.describe(JobSpec(name="far", script="train.py"), 1))
+        assert folder.to_show(tmp_path, "far") == second.path
+        agents = [first, second]
+
+        def end_an_agent(_):
+            if summary is not None:
+                (second.path / "summary.json").write_text(json.dumps(summary))
+            agents.pop().close()
+
+        monkeypatch.setattr(status, "time", SimpleNamespace(sleep=end_an_agent))
+        output = CliRunner().invoke(status.command, ["--json", "--watch", *options], catch_exceptions=False).stdout
+    assert [json.loads(line)["status"] for line in output.splitlines()] == expected
