@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from orch_runtime.local.priority import ordinary_policy, sparing_a_core
+from orch_runtime.local.priority import NICE, feed_links, ordinary_policy, sparing_a_core
 
 
 @pytest.mark.parametrize(
@@ -44,3 +44,17 @@ def test_a_spared_core_is_given_back_to_both_processes():
     with sparing_a_core(cores) as variables:
         printed = subprocess.check_output([sys.executable, "-c", code], env=os.environ | variables)
     assert [*map(int, printed.split()), len(os.sched_getaffinity(0))] == [cores - 1, cores, cores]
+
+
+@pytest.mark.parametrize(("nice", "is_raised"), [(0, True), (10, False), (-15, False)])
+def test_the_thread_that_feeds_links_yields_to_statuses_and_to_the_users_choice(monkeypatch, nice, is_raised):
+    wanted = []
+
+    def refuse(which, who, value):
+        wanted.append(value)
+        raise PermissionError
+
+    monkeypatch.setattr(os, "getpriority", lambda which, who: nice)
+    monkeypatch.setattr(os, "setpriority", refuse)
+    feed_links()
+    assert [NICE < value < 0 for value in wanted] == [True] * is_raised

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 
 FIFO_PRIORITY = 10
 NICE = -10
+LINK_NICE = NICE + 1
 CORES = "ORCH_ALL_CORES"
 
 
@@ -29,6 +30,13 @@ def carry_data() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
     except OSError:
         pass  # not permitted here: it works anyway, but other threads wait longer for a core
+
+
+def feed_links() -> None:
+    """Let the calling thread run before a backward pass on its core, but after the threads that report statuses."""
+    with suppress(OSError):  # not permitted: then a link may run empty while this thread waits for a core
+        if os.getpriority(os.PRIO_PROCESS, 0) == 0:  # any other value is the user's choice
+            os.setpriority(os.PRIO_PROCESS, 0, LINK_NICE)
 
 
 def raise_priority(*, inherit: bool) -> str:

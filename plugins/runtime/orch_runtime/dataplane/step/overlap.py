@@ -37,6 +37,7 @@ from orch_runtime.dataplane.tensors.scattered import Value, empty_on, pieces_of,
 from orch_runtime.dataplane.tensors.side_stream import current_stream
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+from orch_runtime.local.priority import feed_links
 
 SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
 SLOW_SHARE = 0.05  # and for this share of the step,
@@ -186,6 +187,7 @@ class Overlap:
 
     def _drive(self, last: LastPass, group: PeerGroup) -> None:
         """Drive the group's connections in the background thread until the pass ends, and record any error."""
+        feed_links()
         try:
             group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
         except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread
