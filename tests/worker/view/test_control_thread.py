@@ -4,12 +4,14 @@ import asyncio
 import contextlib
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from orch_core.contracts.cluster_state import Cause, Finished, Training
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import AgentId, WorkerId
+from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.dataplane.wire.tcp_framing import Kind
 from orch_runtime.messages.status import AgentStatus, ProcessReport, ProcessState
@@ -299,6 +301,17 @@ class TestRecoveryClock:
         clock.seen(replace(view, number=view.number + 2, cause=Cause.DEATH), 10.3, (9.5,), known=view)
         got = clock.measured((9.5, 10.5))
         assert (got.view, got.total_ms) == (view.number + 2, 1000)
+
+
+@pytest.mark.parametrize(("is_local", "expected"), [(False, [0, 1, 2, 3, 4]), (True, [0, 2, 3])])
+def test_the_progress_of_local_steps_waits_for_a_heartbeat_but_news_does_not(is_local, expected):
+    bridge, sent = ControlBridge(2), []
+    control = ControlThread(WorkerSettings(JobSpec(name="job"), WorkerId("w0.1")), bridge, lambda code, why: None)
+    control._stream, control._status = SimpleNamespace(send=sent.append), lambda reading: reading.told.means["tick"]
+    for tick in range(5):
+        bridge.tell(is_local=is_local, means={"tick": tick}, doing="saving" * (tick >= 3))
+        control._send_status_if_due(0.25 * tick)
+    assert sent == expected
 
 
 def test_speed_is_steps_over_time():

@@ -564,6 +564,7 @@ class StepDriver:
     def accumulate(self, micro_batches: int, *, is_local: bool) -> None:
         """Set how many micro-batches each pass of the open step adds up, and whether their gradients stay here."""
         self.work.micro_batches, self.work.is_local = micro_batches, is_local
+        self._bridge.tell(is_local=is_local)
         if is_local:
             self._state.reducer.leave_out_gradients()
 

@@ -76,6 +76,7 @@ class Told(Struct, frozen=True):
     training: Training | None = None
     doing: str = ""
     in_trial: bool = False  # ends with the activity in `doing`
+    is_local: bool = False  # the newest step that an adapter has announced exchanges no gradients
     epoch: int = 0
     cursor: Cursor | None = None  # of the next step, or the open one
     means: Mapping[str, float] = field(default_factory=dict)
