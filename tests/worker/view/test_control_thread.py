@@ -303,10 +303,15 @@ class TestRecoveryClock:
         assert (got.view, got.total_ms) == (view.number + 2, 1000)
 
 
-@pytest.mark.parametrize(("is_local", "expected"), [(False, [0, 1, 2, 3, 4]), (True, [0, 2, 3])])
-def test_the_progress_of_local_steps_waits_for_a_heartbeat_but_news_does_not(is_local, expected):
+@pytest.mark.parametrize(
+    ("is_local", "options", "expected"),
+    [(False, {}, [0, 1, 2, 3, 4]), (True, {}, [0, 2, 3]), (True, {"step_timeout_s": 0.4}, [0, 1, 2, 3, 4])],
+)
+def test_the_progress_of_local_steps_waits_for_a_heartbeat_but_news_does_not(is_local, options, expected):
     bridge, sent = ControlBridge(2), []
-    control = ControlThread(WorkerSettings(JobSpec(name="job"), WorkerId("w0.1")), bridge, lambda code, why: None)
+    control = ControlThread(
+        WorkerSettings(JobSpec(name="job", **options), WorkerId("w0.1")), bridge, lambda code, why: None
+    )
     control._stream, control._status = SimpleNamespace(send=sent.append), lambda reading: reading.told.means["tick"]
     for tick in range(5):
         bridge.tell(is_local=is_local, means={"tick": tick}, doing="saving" * (tick >= 3))

@@ -638,7 +638,8 @@ class ControlThread:
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
         is_large = self._view is not None and len(self._view.members) > LARGE_JOB
-        is_costly = is_large or told.is_local  # after each micro-batch, all members wait for an interrupted one
+        # After a local step, all members wait for one that a status has interrupted. A short timeout needs fresh ones.
+        is_costly = is_large or (told.is_local and not 0 < (self._setting.spec.step_timeout_s or 0) < 4 * HEARTBEAT_S)
         patience_s = PROGRESS_S if progress != self._sent_progress and not is_costly else HEARTBEAT_S
         if self._stream is None or not (
             self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
