@@ -2,6 +2,7 @@
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -45,3 +46,11 @@ def test_a_watch_outlives_the_host_whose_folder_it_began_with(tmp_path, monkeypa
         monkeypatch.setattr(status, "time", SimpleNamespace(sleep=end_an_agent))
         output = CliRunner().invoke(status.command, ["--json", "--watch", *options], catch_exceptions=False).stdout
     assert [json.loads(line)["status"] for line in output.splitlines()] == expected
+
+
+@pytest.mark.parametrize(("changes", "counts"), [({}, True), ({"agent_pid": 0}, False), ({"started_at": 1.0}, False)])
+def test_only_an_agent_of_the_same_run_gives_the_outcome_that_a_dead_host_has_missed(tmp_path, changes, counts):
+    with closing(folder.claim(tmp_path, "far@a")) as dead, closing(folder.claim(tmp_path, "far@b")) as other:
+        other.write(replace(dead.describe(JobSpec(name="far", script="train.py"), 1), **changes))
+    (other.path / "summary.json").write_text('{"status": "finished"}')
+    assert status._surviving_part(dead.path) == (other.path if counts else None)

@@ -1,18 +1,21 @@
 """The `orch status` subcommand, which shows a job's state from its coordinators or, failing that, from its folder."""
 
+import glob
 import json
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_status import StatusReader
 from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.frontend.options.shared import json_option, shown_job_option
 from orch_runtime.frontend.output import job_history
-from orch_runtime.frontend.output.job_outcome import LEFT
+from orch_runtime.frontend.output.job_outcome import LEFT, outcome
 from orch_runtime.history.run import KILLED
 from orch_runtime.status_types import StatusJson
 
@@ -51,7 +54,7 @@ def command(
         reader = StatusReader(path, inspector.inspect_at if watch else None)
         while True:
             status, _ = reader.read()
-            if watch and (other := _surviving_part(path, job, status)) is not None:
+            if watch and status.get("end") and job != path.name and (other := _surviving_part(path)) is not None:
                 path, reader = other, StatusReader(other, inspector.inspect_at)
                 continue
             runs = runs or status["status"] not in FINAL  # on other hosts
@@ -75,12 +78,21 @@ def command(
             time.sleep(WATCH_S)
 
 
-def _surviving_part(path: Path, job: str | None, status: StatusJson) -> Path | None:
-    """Return another host's folder of the job, if `status` only shows that the host of `path` is gone."""
-    if (status.get("end") or {}).get("how") not in (KILLED, LEFT):
+def _surviving_part(path: Path) -> Path | None:
+    """Return the folder of another agent that knows more of this run, if the agent of `path` has left it or died."""
+    if path.name == folder.job_of(path) or not _is_gone(path):
         return None
-    other = folder.find(path.parent, job or folder.job_of(path))
-    return other if other != path and folder.is_living(other) else None
+    started_at = folder.read_description(path).started_at
+    for other in path.parent.glob(f"{glob.escape(folder.job_of(path))}@*"):
+        with suppress(ConfigurationError):  # an agent may be creating that folder
+            described = folder.read_description(other)
+            if described.started_at == started_at and described.agent_pid and not _is_gone(other):
+                return other
+    return None
+
+
+def _is_gone(path: Path) -> bool:
+    return not folder.is_living(path) and outcome(path).how in (KILLED, LEFT)
 
 
 def _has_progressed(status: StatusJson, within_s: float) -> bool:
