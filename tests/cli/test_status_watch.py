@@ -1,4 +1,4 @@
-"""`orch status --watch` follows a job whose hosts share a file system, and not one of those hosts."""
+"""Tests that `orch status --watch` outlives one host of a job whose hosts share a file system."""
 
 import json
 from contextlib import closing
