@@ -8,7 +8,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCES = [path for folder in (ROOT / "orch_core", *ROOT.glob("plugins/*/orch_*")) for path in folder.rglob("*.py")]
-STRANGERS = {  # these files connect to something other than a process of the job
+EXCEPTIONS = {  # these files open no connection between a job's hosts
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
     # the dashboard's own Panel server, through a Unix socket in a private folder
     "plugins/dashboard_panel/orch_dashboard_panel/pages_proxy.py": {"open_unix_connection"},
@@ -28,6 +28,8 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/runtime/orch_runtime/worker/sharded/local_mesh.py": {"create_server"},
     "plugins/testing/orch_testing/netns.py": {"socket"},  # asks the kernel for its interfaces
     "plugins/runtime/orch_runtime/local/network_interfaces.py": {"socket"},  # does the same
+    # tunes a link that orch_core.network has opened, for the data plane's pattern of traffic
+    "plugins/runtime/orch_runtime/dataplane/wire/congestion_control.py": {"setsockopt"},
 }
 OPENS = {
     *("create_connection", "open_connection", "open_unix_connection", "sock_connect", "connect_ex"),
@@ -54,11 +56,10 @@ def opened(source: str) -> Iterator[str]:
                     yield "socket"
 
 
-@pytest.mark.slow
 def test_only_the_network_package_opens_connections():
     found = {str(path.relative_to(ROOT)): set(opened(path.read_text())) for path in SOURCES}
     elsewhere = {path: ways for path, ways in found.items() if ways and not path.startswith("orch_core/network/")}
-    assert elsewhere == STRANGERS, "use orch_core.network"
+    assert elsewhere == EXCEPTIONS, "use orch_core.network"
 
 
 @pytest.mark.parametrize(
