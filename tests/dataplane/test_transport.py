@@ -11,6 +11,7 @@ from orch_core.contracts.errors import ViewBroken
 from orch_runtime.dataplane.device.collective import Collective
 from orch_runtime.dataplane.reduce import rounds
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step import overlap
 from orch_runtime.dataplane.step.overlap import checksums, matrix_sums
 from orch_runtime.dataplane.tensors.scattered import Scattered
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
@@ -29,6 +30,7 @@ VIEWS = [
 def small_chunks(monkeypatch):
     monkeypatch.setattr(rounds, "SMALL_BYTES", 8000)
     monkeypatch.setattr(rounds, "CHUNK_BYTES", 16_000)
+    monkeypatch.setattr(overlap, "BUSY_BYTES", 40_000)  # two copies stay intact, and the others are overwritten
 
 
 @pytest.mark.parametrize("view", VIEWS)
@@ -136,6 +138,40 @@ def test_a_gradient_that_changes_after_it_was_sent_ends_the_view_and_is_sent_aga
         job.enter_view()
         job.apply(job.finish(), clip_there)
         assert not any(engine.overlap.is_wanted for engine in job.engines)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(1 << 20, [1, 2, 2, 3, 4]), (1000, [0, 1, 2, 3, 4])])
+def test_idle_links_do_not_wait_for_a_checksum_unless_the_bucket_is_huge(monkeypatch, limit, expected):
+    monkeypatch.setattr(overlap, "INTACT_BYTES", limit)
+    with Hosted("11", [[0], [1]], overlap="on") as job:
+        job.train(4)
+        first, begun = job.engines[0].overlap, []
+        first.begun = 0
+        monkeypatch.setattr(overlap, "checksums", lambda value: begun.append(first.begun) or checksums(value))
+        job.train()
+        assert begun[:BUCKETS] == expected
+
+
+def test_a_gradient_that_changes_between_its_copy_and_the_checksum_is_noticed(monkeypatch):
+    with Hosted("11", [[0], [1]], overlap="on") as job:
+        job.train(4)
+
+        def after_a_late_write(value):
+            job.models[0][-1].grad.clamp_(-1, 1)
+            monkeypatch.setattr(overlap, "checksums", checksums)
+            return checksums(value)
+
+        monkeypatch.setattr(overlap, "checksums", after_a_late_write)
+        job.compute()
+        assert [engine.overlap.has_misled for engine in job.engines] == [True, False]
+
+
+def test_the_thread_that_feeds_the_links_asks_for_its_priority(monkeypatch):
+    threads = set()
+    monkeypatch.setattr(overlap, "feed_links", lambda: threads.add(threading.current_thread().name))
+    with Hosted("11", [[0], [1]], overlap="on") as job:
+        job.train(4)
+    assert threads == {"orch-overlaps"}
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])

@@ -5,7 +5,9 @@ weigh the pass. So orch guesses, and checks the guess. A bucket is copied when i
 the previous step, and its checksums are compared when the pass has ended. Nothing is sent until a guess has been right
 once. A wrong guess turns overlap off; if it was sent, the view ends before the barrier, and the next one reduces again.
 
-The round writes its result over the copy, so on a member with one shard overlap takes no memory of its own.
+The round writes its result over the copy, so on a member with one shard overlap takes no memory of its own. Only
+the first copies on a CPU are left intact, so that idle links need not wait for their checksums. Checksums are always
+those of the copy, because another thread may still be writing the gradient.
 
 Each member decides for itself, because a frame that arrives early waits on its connection. While the script computes, a
 background thread drives the connections. In a worker with several processes each of them decides for itself, too, and
@@ -42,7 +44,11 @@ from orch_runtime.local.priority import feed_links
 SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
 SLOW_SHARE = 0.05  # and for this share of the step,
 SLOW_STEPS = 3  # in this many steps in a row
+BUSY_BYTES = 1 << 20  # the links count as idle until rounds of this size have started
+INTACT_BYTES = 32 << 20  # the largest copy whose round gets separate memory for its result
 ROW_WORDS = 1021  # 64-bit words in a row of a checksum; odd, so that the same change of all of them cannot cancel
+
+_NO_MATCH = torch.empty(0, dtype=torch.int64, device="cpu")  # stands for checksums that are yet to be taken
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +68,7 @@ class LastPass:
     guessed_weight: Weight | None = None  # at the first guess
     counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
     guesses: dict[int, Tensor] = field(default_factory=dict)  # checksums, by bucket
+    started_bytes: int = 0  # of the buckets whose rounds have started
     driver: threading.Thread | None = None
 
 
@@ -139,7 +146,9 @@ class Overlap:
             grads[position] = last.gradient(position)
         room = empty_on(self._layout.device, last.transport.padded(bucket.layout.size), bucket.dtype)
         guess = whole(bucket.value_of(last.shard, self._layout, grads, weight.factor, room[: bucket.layout.size]))
-        last.guesses[index] = checksums(guess)
+        is_urgent = self._was_right and last.started_bytes < BUSY_BYTES
+        stays_intact = is_urgent and guess.is_cpu and guess.nbytes <= INTACT_BYTES
+        last.guesses[index] = _NO_MATCH if stays_intact else checksums(guess)
         if not self._was_right:
             return
         if last.driver is None:
@@ -147,9 +156,12 @@ class Overlap:
             self.began_at, group.callbacks.listens = time.perf_counter(), True
             last.driver = threading.Thread(target=self._drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
-        partials = bucket.partials.with_(last.shard, guess)
-        group.callbacks.post(bucket.prepare(last.context, last.transport, last.step.weights, partials, room))
+        partials, spare = bucket.partials.with_(last.shard, guess), None if stays_intact else room
+        group.callbacks.post(bucket.prepare(last.context, last.transport, last.step.weights, partials, spare))
         self.begun += 1
+        last.started_bytes += guess.nbytes
+        if stays_intact:
+            last.guesses[index] = checksums(guess)
 
     def check(self, index: int, value: Value, weight: Weight) -> None:
         """Compare a bucket's final `value` and the pass's `weight` with the guess.
