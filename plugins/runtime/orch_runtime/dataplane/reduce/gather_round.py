@@ -76,8 +76,7 @@ class GatherRound:
         self._ended = ended
         self._values: dict[Shard, Tensor] = {}
         self._waiting = 0  # members that have not sent their values yet
-        self._rows = torch.empty(0)  # this member's row counts; peers may read them until the barrier completes
-        self._views: list[memoryview] = []  # this member's message
+        self._views: list[memoryview] = []  # this member's message; peers may read it until the barrier completes
         self._relay: AllGather | None = None  # peers may read its frames, too
         where = context.step, call.bucket, call.round
         self._header = Header(Kind.PARTIALS, *where, signature=call.operation.signature, mark=context.mark)
@@ -88,8 +87,8 @@ class GatherRound:
         mine = context.deal[context.me]
         self._values = {shard: _only(self._call.partials, shard) for shard in mine}
         if group is not None and mine:
-            self._rows = _row_counts([self._values[shard] for shard in mine])
-            self._views = [bytes_of(self._rows), *(bytes_of(self._values[shard]) for shard in mine)]
+            values = [*self._values.values()]
+            self._views = [_row_counts(values), *map(bytes_of, values)]
         if group is None or len(group.tree.roots) == group.members:
             self._exchange_directly(Kind.PARTIALS, [member for member, carried in enumerate(context.deal) if carried])
             return
@@ -139,9 +138,9 @@ class GatherRound:
     def _take(self, member: int, memory: Tensor) -> None:
         """Record the values in a member's message, as views of its bytes in `memory`."""
         operation, shards = self._call.operation, self._context.deal[member]
-        at = _aligned(8 * len(shards))
-        rows = memory[: 8 * len(shards)].view(torch.int64).tolist() if len(memory) >= at else []
-        if len(rows) != len(shards) or min(rows) < 0 or at + sum(rows) * operation.row_bytes != len(memory):
+        at, raw = _aligned(8 * len(shards)), bytes_of(memory)
+        rows = struct.unpack_from(f"<{len(shards)}q", raw) if len(raw) >= at else ()
+        if len(rows) != len(shards) or min(rows) < 0 or at + sum(rows) * operation.row_bytes != len(raw):
             raise self._disagreement(member)
         for shard, count in zip(shards, rows, strict=True):
             size = count * operation.row_bytes
@@ -167,11 +166,11 @@ def _only(values: Mapping[Subtree, Value], shard: Shard) -> Tensor:
     return value
 
 
-def _row_counts(values: Sequence[Tensor]) -> Tensor:
-    """Return each value's number of rows as an int64 tensor, padded so that the bytes after it are aligned."""
-    counts = torch.zeros(_aligned(8 * len(values)) // 8, dtype=torch.int64)
-    counts[: len(values)] = torch.tensor([len(value) if value.dim() else 1 for value in values])
-    return counts
+def _row_counts(values: Sequence[Tensor]) -> memoryview:
+    """Return each value's number of rows as a 64-bit integer, padded so that the bytes after them are aligned."""
+    counts = bytearray(_aligned(8 * len(values)))
+    struct.pack_into(f"<{len(values)}q", counts, 0, *(value.shape[0] if value.ndim else 1 for value in values))
+    return memoryview(counts)
 
 
 def _aligned(size: int) -> int:

@@ -135,8 +135,8 @@ def bytes_of(tensor: Tensor) -> memoryview:
     """Return a byte view of a contiguous CPU tensor's memory. Writing to the view changes the tensor."""
     if tensor.numel() == 0:
         return memoryview(b"")
-    if tensor.dtype is torch.float32 and not tensor.requires_grad and tensor.is_contiguous():  # as in every round
-        return tensor.numpy().data.cast("B")
+    if tensor.dtype in (torch.float32, torch.uint8) and not tensor.requires_grad and tensor.is_contiguous():
+        return tensor.numpy().data.cast("B")  # as in every round
     flat = tensor if tensor.ndim == 1 and not tensor.requires_grad else tensor.detach().reshape(-1)
     return memoryview(flat.view(torch.uint8).numpy())  # type: ignore[arg-type]  # numpy's stubs want Python 3.12
 

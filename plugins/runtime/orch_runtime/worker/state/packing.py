@@ -42,9 +42,14 @@ class Packer:
 
         Raises ConfigurationError for an unsupported value.
         """
+        kind = type(value)  # every step packs values, and the patterns below are slow to fail
+        if value is None or kind in (str, int, bool):
+            return value
+        if kind is float:
+            return value if math.isfinite(value) else {"float": repr(value)}
+        if kind in (list, dict, tuple):
+            return self._pack_container(value, where)
         match value:
-            case None | bool():
-                return value
             case Tensor():
                 index = self.add(value, where)
                 packed = {"tensor": index, "like": self.like[index]} if index in self.like else {"tensor": index}
@@ -58,10 +63,6 @@ class Packer:
                 }
             case np.generic():
                 return {"scalar": [value.dtype.str, self.pack(value.item(), where)]}
-            case int() | str() if type(value) in (int, str):
-                return value
-            case float() if type(value) is float:
-                return value if math.isfinite(value) else {"float": repr(value)}
             case complex():
                 return {"complex": [repr(value.real), repr(value.imag)]}
             case bytes():

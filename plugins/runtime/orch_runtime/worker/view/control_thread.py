@@ -230,11 +230,9 @@ class ControlThread:
             try:
                 while not self._closing:
                     self._poll()
-                    try:
-                        async with asyncio.timeout(self._wait_s()):
-                            await self._hint.wait()
-                    except TimeoutError:
-                        pass
+                    timer = loop.call_later(self._wait_s(), self._hint.set)
+                    await self._hint.wait()
+                    timer.cancel()
                     self._hint.clear()
                     if reader.done():
                         reader.result()
