@@ -140,7 +140,7 @@ class Call(Generic[Asked]):
     bucket: int
     round: int
     operation: Asked
-    partials: Mapping[Subtree, Value]  # of the shards that are assigned to this member
+    partials: Mapping[Subtree, Value]  # of this member's shards; without `spare`, the round must only read them
     weights: ShardWeights | None = None  # given if single shards and the result are narrow: see `widening.py`
     spare: Tensor | None = None  # memory that may take the result, and that begins with one of the partial sums
 
