@@ -120,6 +120,22 @@ def test_a_coordinator_that_falls_silent_just_before_its_host_belongs_to_the_hos
     assert incidents(job, "kind", "workers", "coordinators") == [("host-lost", ["w1.1"], ["c1"])]
 
 
+@pytest.mark.parametrize(
+    ("host", "at", "expected"),
+    [
+        ("node", 21, [("host-lost", ["c0"])]),
+        ("login", 21, [("coordinator-lost", ["c0"]), ("host-lost", [])]),
+        ("node", 11, [("coordinator-lost", ["c0"]), ("host-lost", [])]),
+    ],
+    ids=["same node", "other node", "much earlier"],
+)
+def test_the_submitters_coordinator_is_lost_with_its_node_even_if_the_run_ends_at_once(host, at, expected):
+    unheard = event(at, "partition", coordinator="c0", ends=("c0",), host=host, cause="silence")
+    _, *of_worker, _ = silence(20, "w1.1")  # the leader has had no time to report a silent host
+    job = history(unheard, *(replace(one, node="node") for one in of_worker), until=25.0)
+    assert incidents(job, "kind", "coordinators") == expected
+
+
 def test_a_mode_has_lost_a_silent_host_once_it_restarts_without_it():
     silent = event(22, "host-silent", workers=("w1.1",), host="b", took_s=2.0)
     (run,) = history(silent, *view(40, 2, "w0.2", "w1.2")).runs

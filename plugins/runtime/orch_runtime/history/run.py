@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import product
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.event_kinds import EventKind
@@ -107,10 +108,11 @@ class Run:
 def _merged_by_node(incidents: list[Incident]) -> list[Incident]:
     """Make one incident of the loss of the submitting host and of the agent on it, as in a Slurm allocation."""
     losses = [one for one in incidents if one.kind in (Kind.HOST_LOST, Kind.HOST_SILENT) and len(one.hosts) == 1]
-    submitters = {one.hosts[0]: one for one in losses if not one.workers and one.hosts[0] not in one.nodes}
-    for one in losses:
-        twin = submitters.get(one.nodes.get(one.hosts[0], ""))
-        if twin is not None and twin in incidents and abs(twin.at - one.at) < LAG_S:
+    # Until the leader reports the submitting host as silent, only its coordinator shows the loss.
+    unheard = [one for one in incidents if (one.kind, one.cause) == (Kind.COORDINATOR_LOST, "silence") and one.hosts]
+    of_submitter = [one for one in (*losses, *unheard) if not one.workers and one.hosts[0] not in one.nodes]
+    for one, twin in product(losses, of_submitter):
+        if twin.hosts[0] == one.nodes.get(one.hosts[0]) and abs(twin.at - one.at) < LAG_S and twin in incidents:
             incidents.remove(twin)
             one.events += twin.events
             add_names(one.coordinators, twin.coordinators)
