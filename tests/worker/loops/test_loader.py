@@ -3,7 +3,6 @@ import random
 import signal
 import sys
 from collections import namedtuple
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -107,12 +106,6 @@ def test_loading_leaves_the_generators_alone(loader, processes):
     assert before.torch.equal(after.torch)
     assert before.python == after.python
     assert (before.numpy[1] == after.numpy[1]).all()
-
-
-def test_a_load_that_need_not_keep_the_generators_gives_the_same_samples(loader):
-    one = loader(Noisy())
-    usual = task(one, 0, 1)
-    assert one.load(usual).noise.equal(one.load(replace(usual, keeps_generators=False)).noise)
 
 
 def test_tensors_are_cut_as_the_default_collate_would(loader):

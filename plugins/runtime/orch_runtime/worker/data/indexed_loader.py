@@ -2,7 +2,7 @@
 
 With ``num_workers=0`` the script's process loads. Otherwise the processes of
 :mod:`orch_runtime.worker.data.loader_pool` prefetch the shards that are assigned to this worker. Every sample is loaded
-under its own seed, and by default loading leaves the script's generators unchanged.
+under its own seed, and loading leaves the script's generators unchanged.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -137,8 +137,8 @@ class IndexedLoader(Loader):
             is_plain = type(own[0]) is int  # numpy converts ints in half the time
             index = torch.from_numpy(np.array(own)) if is_plain else torch.tensor(own, device="cpu")
             loaded = [tensor[index] for tensor in self.dataset.tensors]
-        elif self._quiet or not task.keeps_generators:
-            loaded = self._samples.load(task, seeded=not self._quiet)
+        elif self._quiet:
+            loaded = self._samples.load(task, seeded=False)
         else:
             with Generators.now():
                 loaded = self._samples.load(task)

@@ -29,7 +29,6 @@ class ShardSamples:
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
     slice: Slice = UNSLICED  # the part of `samples` that is this process's
     chosen: tuple[int, ...] = ()  # if given, the positions in `samples` of those to load in their place, for a replay
-    keeps_generators: bool = True  # False saves time for a caller that seeds the global generators afterwards
 
     @property
     def own(self) -> Sequence[Any]:

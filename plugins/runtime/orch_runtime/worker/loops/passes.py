@@ -173,7 +173,7 @@ class Passes:
             self._report.part = range(part[0], part[-1] + 1)
         if loader.ahead:
             self._context.position.prefetch()
-        data = loader.load_spare(task, other=late) if spare else loader.load(replace(task, keeps_generators=False))
+        data = loader.load_spare(task, other=late) if spare else loader.load(task)
         self._data_checksum = loader.data_checksum
         if not late:
             steps.restore_buffers()
