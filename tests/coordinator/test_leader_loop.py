@@ -486,8 +486,10 @@ def test_hosts_get_the_progress_of_undisturbed_training_only_with_the_heartbeat(
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(("deadline", "decisions"), [(60.0, 3), (0.0, 6)])
-def test_the_rules_run_in_every_second_idle_round_until_they_are_due(monkeypatch, deadline, decisions) -> None:
+@pytest.mark.parametrize(("deadline", "decisions"), [(60.0, 1), (0.0, 6)])
+def test_a_round_without_news_runs_the_rules_only_at_a_deadline(monkeypatch, deadline, decisions) -> None:
+    monkeypatch.setattr(leader_loop, "RULES_S", 3600.0)
+
     async def scenario() -> None:
         async with on(Stage(rule=lambda *_: NextClusterState(None, deadline))) as stage:
             counts = []  # of decisions, at the end of each round
@@ -495,6 +497,52 @@ def test_the_rules_run_in_every_second_idle_round_until_they_are_due(monkeypatch
             await elected(stage)
             await await_until(lambda: len(counts) >= 6)
             assert counts[5] == decisions
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("change", "silence_s", "is_news"),
+    [
+        ({}, 0.0, False),
+        ({"applied": 7, "means": {"loss": 0.5}}, 0.0, False),
+        ({"broken": 1}, 0.0, True),
+        ({"leaving": True}, 0.0, True),
+        ({}, 1.0, True),
+    ],
+)
+def test_every_status_is_recorded_at_once_but_only_news_runs_the_rules(change, silence_s, is_news, monkeypatch) -> None:
+    monkeypatch.setattr(leader_loop, "RULES_S", 3600.0)
+    monkeypatch.setattr(leader_state, "CLOCK_STEP_S", 1.0)
+
+    async def scenario() -> None:
+        async with on(Stage(rule=lambda *_: NextClusterState(None))) as stage:
+            await elected(stage)
+            state = stage.leader._leader_term._leader_state
+            stage.leader.post(first := worker_status("w0.1", phase=Phase.TRAINING))
+            await await_until(lambda: stage.seen and stage.seen[-1].workers)
+            stage.now += silence_s
+            await await_until(lambda: state.now >= silence_s)
+            stage.leader.post(replace(first, sequence=2, **change))
+            await await_until(lambda: state.workers["w0.1"].status.sequence == 2)
+            assert stage.seen[-1].workers["w0.1"].status.sequence == (2 if is_news else 1)
+
+    asyncio.run(scenario())
+
+
+def test_commands_and_changes_of_the_replicas_do_not_wait_for_the_periodic_rules(monkeypatch) -> None:
+    monkeypatch.setattr(leader_loop, "RULES_S", 3600.0)
+
+    async def scenario() -> None:
+        async with on(Stage()) as stage:
+            await elected(stage)
+            await await_until(lambda: stage.seen)
+            replica = stage.consensus.replicas[C0]
+            changed = replace(replica.status(), unheard=(C1,))
+            monkeypatch.setattr(type(replica), "status", lambda _: changed)
+            await await_until(lambda: C1 in stage.seen[-1].unheard)
+            await stage.leader.command("stop", {})
+            assert stage.cluster_state.stop == "stopped"
 
     asyncio.run(scenario())
 

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from orch_runtime.coordinator.leader_loop import RULES_S
 from orch_runtime.protocol.leader import views
-from tests.simulator import Simulation
+from orch_runtime.protocol.leader.leader_state import IDLE_S
+from tests.simulator import Simulation, coordinator
 from tests.simulator.__main__ import main
 from tests.simulator.mutants import MUTANTS, Edit, Mutant
 from tests.simulator.scenarios import SCENARIOS
@@ -35,6 +37,12 @@ def test_random_jobs_keep_every_promise(part):
 def test_random_jobs_skip_no_duty_of_the_main_worker(part):
     for seed in range(part, DUTY_SEEDS, PARTS):
         Simulation(seed, draw(random.Random(seed), duties=True)).run()
+
+
+def test_random_jobs_keep_every_promise_if_routine_statuses_wait_for_the_periodic_rules(monkeypatch):
+    monkeypatch.setattr(coordinator, "ROUTINE_DELAY_S", RULES_S + IDLE_S)
+    for seed in range(by_intensity(30, high=SEEDS)):
+        Simulation(seed).run()
 
 
 def test_a_job_fails_if_its_only_checkpoint_is_in_the_store_of_a_slot_that_was_scaled_away():

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 CHECK_QUORUM_S = 0.6
 PROGRESS_S = 0.4
+ROUTINE_DELAY_S = 0.0  # until the rules see a routine status; in a real job it is anything up to 0.3 s
 
 
 class Register:
@@ -216,6 +217,10 @@ class Coordinator(Process):
             self._leader_state.remind(name, payload)
         else:
             self._leader_state.post(payload)
+            if ROUTINE_DELAY_S and not self._leader_state.is_news(payload):
+                self._look_after(0.0)
+                self.later(ROUTINE_DELAY_S, self._hint)
+                return
         self._hint()
 
     def command(self, name: str, **args: str) -> None:

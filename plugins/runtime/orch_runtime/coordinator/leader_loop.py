@@ -7,8 +7,8 @@ send theirs again to the next leader.
 
 The loop shares its thread with consensus and with all streams. So it takes its turn with the streams
 (:mod:`orch_runtime.coordinator.turnstile`), and with many workers it rests for up to 50 ms between two rounds, unless
-an agent reports a death. While nothing arrives or becomes due, every second round only advances the leader's clock. The
-others run the rules, because not every rule names its deadline.
+an agent reports a death. The rules run when news arrives or a deadline is due, and every RULES_S, because not every
+rule names its deadline. Other rounds only advance the leader's clock, record routine statuses and publish the progress.
 
 If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
 may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
@@ -16,7 +16,6 @@ be dead.
 """
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import time
@@ -47,6 +46,7 @@ PROGRESS_S = 0.1  # progress is published at most this often
 HEARTBEAT_INTERVAL_S = 0.5  # ... and this often if nothing has changed, or the job is large
 LARGE_JOB_HEARTBEAT_S = 2.0  # to the workers of a large job
 MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
+RULES_S = 0.2  # without news, the rules run in the first round after this time
 REST_S = 200e-6  # between two rounds of the loop, for each worker: about ten times what a round costs
 RESTS_FROM = 9  # workers
 COMMANDS_LIMIT = 16
@@ -181,6 +181,8 @@ class _LeaderLoop:
         self._commands: deque[_Command] = deque()
         self._wake, self._urgent = asyncio.Event(), asyncio.Event()
         self._woke_at = clock()
+        self._rules_due_at = 0.0  # by time.monotonic(); news resets it
+        self._replicas: object = None  # what the rules depend on in the consensus status
         self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
         self._news = True  # something was received or committed since progress was last published
         self._showed_revision: int | None = None  # of the cluster state, at that time
@@ -202,10 +204,13 @@ class _LeaderLoop:
             ended = (report for report in status.processes if report.state is not ProcessState.RUNNING)
             if known is not None and any(report not in known.status.processes for report in ended):
                 self._urgent.set()
+        if self._leader_state.is_news(status):
+            self._rules_due_at = 0.0
         self._wake.set()
 
     def remind(self, client: str, cluster_state: ClusterState) -> None:
         self._leader_state.remind(client, cluster_state)
+        self._rules_due_at = 0.0
         self._wake.set()
 
     async def command(self, name: str, args: Mapping[str, str]) -> int:
@@ -213,6 +218,7 @@ class _LeaderLoop:
             raise ConfigurationError("the leader has too many commands to carry out: try again in a moment")
         command = _Command(name, args, asyncio.get_running_loop().create_future())
         self._commands.append(command)
+        self._rules_due_at = 0.0
         self._wake.set()
         return await command.revision
 
@@ -235,29 +241,36 @@ class _LeaderLoop:
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
-        leader_state, decides = self._leader_state, False
+        leader_state = self._leader_state
         while True:
-            was_woken = await self._wait()
+            await self._wait()
             self._woke_at = self._clock()
             self._collect_statuses()
-            if (recalled := leader_state.recall(self._wall(), secrets.token_hex(4))) is not None:
-                await self._publish(recalled)
-            decides = was_woken or leader_state.is_due or not decides
-            if decides and not leader_state.listens():
-                await self._execute_commands()
-                await self._replace_lost_replicas()
-                while (cluster_state := leader_state.decide(self._wall())) is not None:
-                    await self._publish(cluster_state)
-                    self._publish_progress()  # the heartbeat, which a series of commits must not hold up
-                    self._wake.set()
-                    await self._wait()
-                    self._collect_statuses()
-                await self._move_coordinators()
+            if leader_state.is_due or time.monotonic() >= self._rules_due_at:
+                self._rules_due_at = time.monotonic() + RULES_S
+                await self._run_rules()
             self._publish_progress()
             if self._should_resign():
                 self.resigned = True
                 logger.warning("event=resigned why='no worker or agent reports: they may reach another coordinator'")
                 await self._leadership.resign()
+
+    async def _run_rules(self) -> None:
+        """Execute the queued commands, and commit decisions until there are no more."""
+        leader_state = self._leader_state
+        if (recalled := leader_state.recall(self._wall(), secrets.token_hex(4))) is not None:
+            await self._publish(recalled)
+        if leader_state.listens():
+            return
+        await self._execute_commands()
+        await self._replace_lost_replicas()
+        while (cluster_state := leader_state.decide(self._wall())) is not None:
+            await self._publish(cluster_state)
+            self._publish_progress()  # the heartbeat, which a series of commits must not hold up
+            self._wake.set()
+            await self._wait()
+            self._collect_statuses()
+        await self._move_coordinators()
 
     def _should_resign(self) -> bool:
         """Return whether the job is training but no status has arrived for `patience_s`."""
@@ -265,8 +278,8 @@ class _LeaderLoop:
         since = max(self._leader_state.heard_at, self._leader_state.observed.leading_since)
         return trains and not self.resigned and self._leader_state.now - since > self.patience_s
 
-    async def _wait(self) -> bool:
-        """Wait for the next round, and return whether a message has arrived for it.
+    async def _wait(self) -> None:
+        """Wait for the next round.
 
         The leader's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
         arrived, a leader that cannot keep up does not take their senders for silent.
@@ -277,16 +290,17 @@ class _LeaderLoop:
             await _until_set(self._urgent, rest_s)
         await _until_set(self._wake, wait_s - rest_s)
         await self._board.turnstile.wait()
-        was_woken = self._wake.is_set()
         self._wake.clear()
         self._urgent.clear()
-        return was_woken
 
     def _collect_statuses(self) -> None:
         consensus, known = self._consensus.status(), {*self._leader_state.workers}
         refused = () if self.replaces_lost_replicas or self.membership else consensus.refused
         unheard = {*consensus.unheard} - {*consensus.learners}  # a learner may still be starting
         self._news |= self._leader_state.hear(unheard, refused)
+        replicas = consensus.voters, consensus.learners, consensus.unheard, consensus.refused
+        if replicas != self._replicas:
+            self._replicas, self._rules_due_at = replicas, 0.0
         for worker in self._leader_state.workers.keys() - known:
             status = self._leader_state.workers[worker].status
             logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
@@ -322,6 +336,7 @@ class _LeaderLoop:
             new = await self.membership.step(self._state, leader_state.observed, leader_state.now, self._wall())
             if new is not None:
                 await self._publish(leader_state.recorded(new, self._wall()))
+                self._rules_due_at = 0.0  # for the next change
 
     async def _replace_lost_replicas(self) -> None:
         """Evict replicas that have lost their logs, if a single agent runs all coordinators.
@@ -408,9 +423,12 @@ class _LeaderLoop:
 
 
 async def _until_set(event: asyncio.Event, timeout_s: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
+    """Wait for `event`, and set it after `timeout_s`, which costs less than cancelling the wait."""
+    timer = asyncio.get_running_loop().call_later(timeout_s, event.set)
+    try:
+        await event.wait()
+    finally:
+        timer.cancel()
 
 
 async def _until_lost(leadership: Leadership) -> None:

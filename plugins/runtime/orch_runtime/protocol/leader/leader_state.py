@@ -38,6 +38,7 @@ from orch_runtime.protocol.leader.failure_detector import (
 )
 from orch_runtime.protocol.leader.log_recovery import Memory
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
+from orch_runtime.protocol.leader.routine_statuses import is_routine
 from orch_runtime.protocol.leader.slot_assignment import forgotten
 
 CLOCK_STEP_S = 0.1  # the leader's clock advances by no more than this per wake-up
@@ -102,6 +103,11 @@ class LeaderState:
     def wait_s(self) -> float:
         """The number of seconds after which the driver must wake up even if nothing arrives."""
         return IDLE_S if self._again is None else max(SHORTEST_S, min(PENDING_S, self._again - self.now))
+
+    def is_news(self, status: Status) -> bool:
+        """Return whether the rules should see a status at once, because it is not routine, or ends a silence."""
+        known = self.workers.get(status.worker) if isinstance(status, WorkerStatus) else self.agents.get(status.agent)
+        return known is None or self.now - known.at > MISSED_S or not is_routine(known.status, status)
 
     def post(self, status: Status) -> bool:
         """Queue a status, replacing any queued one of the same process.

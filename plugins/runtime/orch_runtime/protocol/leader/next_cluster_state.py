@@ -1,6 +1,6 @@
 """The leader's decision function, which computes the next cluster state from the statuses it has received.
 
-:func:`decide` runs on every status and every deadline, and applies these rules in order:
+:func:`decide` runs on all news, at every deadline and several times a second, and applies these rules in order:
 
 1. record what processes report about their hosts (``host_failures``), themselves (``worker_lifecycle.take_in``),
    their devices (``device_faults``) and their scripts' set-ups (``setup_failures``, ``decisions``);

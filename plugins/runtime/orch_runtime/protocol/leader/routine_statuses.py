@@ -1,0 +1,29 @@
+"""The recognition of routine statuses, which are heartbeats and reports of progress.
+
+Running the leader's rules is most of a coordinator's work while a job trains, and it takes a core from a worker on the
+same host. So a routine status is recorded at once, but waits for the next periodic run of the rules. Any
+decision that follows from it, such as the last step after one member's ``run.stop()``, is late by that much.
+"""
+
+from dataclasses import fields
+from operator import attrgetter
+
+from orch_runtime.messages.status import AgentStatus, Phase, Status, WorkerStatus
+
+#: The fields that change while a job trains undisturbed. A change of any other field is news.
+_ROUTINE = (
+    *("sequence", "applied", "entered", "computing", "epoch", "cursor"),
+    *("means", "samples_per_s", "steps_per_s", "pass_ms", "phases_ms"),
+)
+_NEWS_OF = {
+    kind: attrgetter(*(field.name for field in fields(kind) if field.name not in _ROUTINE))
+    for kind in (WorkerStatus, AgentStatus)
+}
+
+
+def is_routine(previous: Status, status: Status) -> bool:
+    """Return whether `status` shows nothing new since the `previous` one of its process, apart from training steps."""
+    if isinstance(status, WorkerStatus) and status.phase is not Phase.TRAINING:
+        return False
+    news_of = _NEWS_OF[type(status)]
+    return bool(news_of(previous) == news_of(status))
