@@ -5,6 +5,7 @@ import contextlib
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ from orch_runtime.messages.status import AgentStatus, ProcessReport, ProcessStat
 from orch_runtime.protocol.worker.member import EVICTED
 from orch_runtime.protocol.worker.stepper import EnterView, Open, ReceiveState, SendState
 from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.view import control_thread
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
 from orch_runtime.worker.view.control_thread import ControlThread, fail_on_callback_errors, steps_per_s
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
@@ -317,6 +319,24 @@ def test_the_progress_of_local_steps_waits_for_a_heartbeat_but_news_does_not(is_
         bridge.tell(is_local=is_local, means={"tick": tick}, doing="saving" * (tick >= 3))
         control._send_status_if_due(0.25 * tick)
     assert sent == expected
+
+
+def test_local_steps_are_polled_less_often_except_for_a_heartbeat_a_recovery_or_a_shutdown(monkeypatch):
+    monkeypatch.setattr(control_thread, "time", clock := SimpleNamespace(monotonic=lambda: 0.0))
+    bridge = ControlBridge(2)
+    control = ControlThread(WorkerSettings(JobSpec(name="job"), WorkerId("w0.1")), bridge, lambda code, why: None)
+    control._stream, control._status, control._group = Mock(), Mock(), Mock()
+    assert control._wait_s() == control_thread.POLL_S
+    bridge.tell(is_local=True)
+    control._send_status_if_due(0.0)
+    assert control._wait_s() == control_thread.PROGRESS_S
+    clock.monotonic = lambda: control_thread.HEARTBEAT_S - 0.125
+    assert control._wait_s() == 0.125
+    control._clock.view = Mock()
+    assert control._wait_s() == control_thread.POLL_S
+    control._clock.view = None
+    control._begin_shutdown()
+    assert control._wait_s() == control_thread.POLL_S
 
 
 def test_speed_is_steps_over_time():

@@ -133,6 +133,7 @@ class ControlThread:
         self._sent_at = float("-inf")
         self._sent_news: object = None
         self._sent_progress: object = None
+        self._is_accumulating = False  # so this thread polls and reports less often
         self._leave_due: float | None = None
         self._last_hours = ExitTimers(setting.spec.grace_s)
         self._leaderless = Leaderless(is_patient=setting.spec.cluster is None and not setting.on_one_host)
@@ -254,7 +255,10 @@ class ControlThread:
         recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads, worker=job.worker)
 
     def _wait_s(self) -> float:
+        is_undisturbed = self._group is not None and self._clock.view is None and self._last_hours.told_at is None
         due = [POLL_S]
+        if self._is_accumulating and is_undisturbed:
+            due = [PROGRESS_S, self._sent_at + HEARTBEAT_S - time.monotonic()]
         if self._member.deadline is not None:
             due.append(self._member.deadline - time.monotonic())
         return max(0.0, min(due))
@@ -637,7 +641,8 @@ class ControlThread:
         progress = (where, told.means, told.evaluated)
         is_large = self._view is not None and len(self._view.members) > LARGE_JOB
         # After a local step, all members wait for one that a status has interrupted. A short timeout needs fresh ones.
-        is_costly = is_large or (told.is_local and not 0 < (self._setting.spec.step_timeout_s or 0) < 4 * HEARTBEAT_S)
+        self._is_accumulating = told.is_local and not 0 < (self._setting.spec.step_timeout_s or 0) < 4 * HEARTBEAT_S
+        is_costly = is_large or self._is_accumulating
         patience_s = PROGRESS_S if progress != self._sent_progress and not is_costly else HEARTBEAT_S
         if self._stream is None or not (
             self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
