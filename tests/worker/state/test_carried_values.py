@@ -249,7 +249,11 @@ def test_only_the_results_of_an_adapter_outlive_a_new_shard_count(holds_results,
     values.add({"outcomes": None})
     values.holds_results = holds_results
     values.cut(2)
-    values.apply([encode({"outcomes": f"of {shard}"}) for shard in range(2)])
+    for shard in range(2):
+        values.begin_pass(shard)
+        values.set("outcomes", f"of {shard}")
+        values.end_pass(shard)
+    values.apply([values.sent(shard) for shard in range(2)])
     values.cut(3)
     assert [shard["outcomes"] for shard in values.by_shard] == read
     values.set("outcomes", None)

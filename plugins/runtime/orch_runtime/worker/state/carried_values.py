@@ -6,7 +6,7 @@ or recomputes it, starts from the same values.
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,6 +20,7 @@ from orch_runtime.worker.state.packing import Packer, unpack
 
 Values = Mapping[str, Any]  # by name; never modified in place
 
+_LENGTH_BYTES = 8
 _PLAIN = "plain"  # the key of the encoded tensor that holds all non-tensor values as JSON
 
 
@@ -155,9 +156,15 @@ class CarriedValues:
         self._began_with, self._present = None, {}
 
     def sent(self, shard: Shard) -> Tensor:
-        """Return the serialized ``run.carry`` values of this step's pass over `shard`, or an empty tensor."""
-        result = self._results.get(shard)
-        return encode(result) if result else torch.empty(0, dtype=torch.uint8, device="cpu")
+        """Return the serialized ``run.carry`` values of this step's pass over `shard`, or an empty tensor.
+
+        The bytes are a length, the JSON, and a file of any tensors, which is faster than :func:`encode`'s stored form.
+        """
+        if not (result := self._results.get(shard)):
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
+        plain, tensors = _packed(result)
+        plain += b" " * (-len(plain) % _LENGTH_BYTES)  # unaligned tensors would need another copy
+        return _joined([len(plain).to_bytes(_LENGTH_BYTES), plain, *(tensorfile.pieces(tensors) if tensors else ())])
 
     def apply(self, sent: Sequence[Tensor] | None) -> None:
         """Commit the carried values of a step that is applied.
@@ -188,7 +195,10 @@ class CarriedValues:
     # ---------------------------------------------------------------- copies
 
     def _received(self, sent: Tensor) -> Values:
-        return decode(sent, self._copied_tensor)
+        data = bytes_of(sent)
+        end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
+        tensors = tensorfile.parse(data[end:]) if end < len(data) else {}
+        return _unpacked(data[_LENGTH_BYTES:end], {key: self._copied_tensor(one) for key, one in tensors.items()})
 
     def _all_copied(self, values: Values) -> Values:
         return {name: self._copied(name, value) for name, value in values.items()}
@@ -264,23 +274,30 @@ def encode(values: Values, call: str = "") -> Tensor:
 
     `call` names the script's call in that error, if it is not ``run.carry()``.
     """
+    plain, tensors = _packed(values, call)
+    return _joined(tensorfile.pieces({_PLAIN: _joined([plain]), **tensors}))
+
+
+def decode(sent: Tensor) -> Values:
+    """Deserialize the result of :func:`encode`, with which its tensors may share memory. Raises MalformedMessage."""
+    tensors = tensorfile.parse(bytes_of(sent))
+    return _unpacked(bytes_of(tensors.pop(_PLAIN)) if _PLAIN in tensors else b"", tensors)
+
+
+def _packed(values: Values, call: str = "") -> tuple[bytes, dict[str, Tensor]]:
+    """Return `values` as JSON, and the tensors to which that refers."""
     packer = Packer()
     named = [[name, packer.pack(value, call or f"carry({name})")] for name, value in values.items()]
-    plain = json.dumps(named).encode()
-    tensors = {_PLAIN: torch.frombuffer(bytearray(plain), dtype=torch.uint8)}
-    tensors |= {str(index): tensor.cpu() for index, tensor in enumerate(packer.tensors)}
-    return torch.frombuffer(bytearray().join(tensorfile.pieces(tensors)), dtype=torch.uint8)
+    return json.dumps(named).encode(), {str(index): tensor.cpu() for index, tensor in enumerate(packer.tensors)}
 
 
-def decode(sent: Tensor, convert: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> Values:
-    """Deserialize the result of :func:`encode`. Raises MalformedMessage.
-
-    Tensors may share memory with `sent`, unless `convert` copies them.
-    """
-    tensors = tensorfile.parse(bytes_of(sent))
+def _unpacked(plain: bytes | memoryview, tensors: Mapping[str, Tensor]) -> Values:
     try:
-        named = json.loads(bytes(bytes_of(tensors.pop(_PLAIN))))
-        converted = [convert(tensors[str(index)]) for index in range(len(tensors))]
-        return {str(name): unpack(raw, converted) for name, raw in named}
+        listed = [tensors[str(index)] for index in range(len(tensors))]
+        return {str(name): unpack(raw, listed) for name, raw in json.loads(bytes(plain))}
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedMessage(f"carried values cannot be read: {error!r}") from error
+
+
+def _joined(pieces: Iterable[bytes | memoryview]) -> Tensor:
+    return torch.frombuffer(bytearray().join(pieces), dtype=torch.uint8)
