@@ -48,7 +48,7 @@ class Benchmark:
 
 
 REAL = "resnet18 llama-lora llama-bf16"
-ACCELERATE = "--only accelerate-8 --mbit 1000 --pairs 8"
+ACCELERATE = "--only accelerate-8 --mbit 1000 --suspend --pairs 8"
 BENCHMARKS = (
     Benchmark("recovery", "recovery.py", "--kills 10", "--kills 3 --epochs 150"),
     Benchmark("failover", "failover.py", "--kills 5", "--kills 2 --epochs 100"),
@@ -100,8 +100,10 @@ BENCHMARKS = (
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("accumulation", "throughput.py", f"{ACCELERATE} --starts 4", None),
     Benchmark("accumulation-cubic", "throughput.py", f"{ACCELERATE} --starts 2 --congestion cubic", None),
-    Benchmark("accumulation-steps", "throughput.py", "--only own-8 --mbit 1000 --pairs 6 --starts 2", None),
-    Benchmark("accumulation-trainers", "throughput.py", "--only trainer-8 lightning-8 --mbit 1000 --pairs 10", None),
+    Benchmark("accumulation-steps", "throughput.py", "--only own-8 --mbit 1000 --suspend --pairs 6 --starts 2", None),
+    Benchmark(
+        "accumulation-trainers", "throughput.py", "--only trainer-8 lightning-8 --mbit 1000 --suspend --pairs 10", None
+    ),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
     Benchmark("member_costs", "scale_member_costs.py", "", None),

@@ -10,7 +10,7 @@ import socket
 import statistics
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -39,6 +39,7 @@ class Gate:
 
     def __init__(self, folder: Path, processes: int, patience_s: float) -> None:
         self.sent: Callable[[], int] = lambda: 0  # returns the bytes that the program has sent so far
+        self.waiting: Callable[[], AbstractContextManager[None]] = nullcontext  # is entered for the turns of others
         self._processes, self._patience_s = processes, patience_s
         self._open = ExitStack()
         self._listener = self._open.enter_context(socket.create_server(str(folder / GATE), family=socket.AF_UNIX))

@@ -2,7 +2,7 @@
 
     python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
                                     [--only NAME ...] [--batch 96 960] [--mbit N] [--profile SECONDS] [--json]
-                                    [--congestion NAME] [--output FILE]
+                                    [--congestion NAME] [--suspend] [--output FILE]
 
     orch          orch run --workers N
     orch-loader   the same with an ordinary loop, like that of `plain`, over run.loader()
@@ -33,7 +33,8 @@ These run only if `--only` names them, compare orch-loader with ddp, and have a 
 
 With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
 column `bytes` is then the ratio of what a host sends per step. `--congestion cubic` gives all contestants that
-congestion control. Otherwise DDP has the host's, and so does orch unless that is BBR.
+congestion control. Otherwise DDP has the host's, and so does orch unless that is BBR. `--suspend` stops all processes
+of the job that waits, so that only orch pays for its coordinator and agents.
 
 With `--profile`, one worker of each of orch's contestants is sampled for so many seconds after the turns, and the
 shares of its processor time are listed (`step_profile.py`).
@@ -123,6 +124,8 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
             link = SlowLink(stack, folder, options.mbit, options.congestion)
             process = link.orch([*flags, *command]) if name.startswith("orch") else link.torchrun(command)
             gate.sent = link.sent
+            if options.suspend:
+                gate.waiting = link.suspended
         elif name.startswith("orch"):
             shards = options.shards if name == "orch-shards" else None
             job = stack.enter_context(LiveJob(folder, *command, workers=processes, shards=shards))
@@ -188,13 +191,22 @@ def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace
             gates = {n: stack.enter_context(taking_part(n, workload, batch, Path(here, n), options)) for n in names}
             for number in range(options.pairs):
                 for name in names if (start + number) % 2 == 0 else reversed(names):
-                    runs[name].append(gates[name].let_run(options.seconds))
+                    runs[name].append(take_turn(gates[name], gates.values(), options.seconds))
                 steps = ", ".join(f"{name} {_ms(runs[name][-1].step_s)}" for name in names)
                 print(f"{workload}, batch {batch}, ms a step: {steps}", file=sys.stderr)
             for name, gate in gates.items():
                 if options.profile and name.startswith("orch") and name not in profiles:
                     profiles[name] = profile(gate.pids[0], partial(gate.let_run, options.profile))
     return [row(workload, batch, ours, other, runs) | {"profile": profiles.get(ours)} for ours, other in compared]
+
+
+def take_turn(gate: Gate, gates: Iterable[Gate], seconds: float) -> Turn:
+    """Let the contestant at `gate` train while those at the other `gates` wait."""
+    with ExitStack() as stack:
+        for other in gates:
+            if other is not gate:
+                stack.enter_context(other.waiting())
+        return gate.let_run(seconds)
 
 
 def row(workload: str, batch: int, name: str, against: str, turns: dict[str, list[Turn]]) -> dict[str, Any]:
@@ -265,6 +277,7 @@ def main() -> int:
         "shards": options.shards,
         "mbit": options.mbit,
         "congestion": options.congestion or None,
+        "suspend": options.suspend,
         "pairs": options.pairs,
         "seconds": options.seconds,
         "starts": options.starts,
@@ -295,14 +308,15 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--batch", type=int, nargs="+", default=[96, 960], help="global batch sizes")
     parser.add_argument("--mbit", type=int, help="run on two hosts with a link of so many Mbit/s")
     parser.add_argument("--congestion", default="", metavar="NAME", help="of TCP on that link, for all contestants")
+    parser.add_argument("--suspend", action="store_true", help="stop the processes of the job that waits for its turn")
     parser.add_argument("--profile", type=float, metavar="SECONDS", help="also sample a worker of orch for so long")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the JSON there as well")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")
     options = parser.parse_args()
     if options.mbit and options.profile:
         parser.error("leave out --profile or --mbit: on a simulated host, py-spy counts waiting threads too")
-    if options.congestion and not options.mbit:
-        parser.error("--congestion applies to the link between two hosts: add --mbit 1000")
+    if (options.congestion or options.suspend) and not options.mbit:
+        parser.error("--congestion and --suspend apply to jobs on two hosts: add --mbit 1000")
     if options.mbit and (why := netns.why_not()):
         print(f"--mbit needs simulated hosts: {why}", file=sys.stderr)
         sys.exit(NOT_HERE)
