@@ -61,7 +61,7 @@ def after_seed(seed: int, epoch: int, turn: int) -> int:
 
 def sample_seed(seed: int, epoch: int, index: int) -> int:
     """Return the seed for loading and augmenting one sample."""
-    return _hashed(f"orch/{VERSION}/sample/{seed}/{epoch}/{index!s}")  # as `seed_of`, in half the time
+    return _hashed(f"orch/{VERSION}/sample/{seed}/{epoch}/{index!s}")  # as `seed_of`, without its join
 
 
 def seed_all(value: int, own: torch.Generator | None = None) -> None:

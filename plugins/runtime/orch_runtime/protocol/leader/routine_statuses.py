@@ -1,8 +1,8 @@
 """The recognition of routine statuses, which are heartbeats and reports of progress.
 
-Running the leader's rules is most of a coordinator's work while a job trains, and it takes a core from a worker on the
-same host. So a routine status is recorded at once, but waits for the next periodic run of the rules. Any
-decision that follows from it, such as the last step after one member's ``run.stop()``, is late by that much.
+Running the leader's rules takes CPU time from the workers on the coordinator's host. So a routine status is recorded at
+once, but waits for the next periodic run of the rules. So does any decision that follows from it, such as the choice of
+the last step after one member's ``run.stop()``.
 """
 
 from dataclasses import fields
