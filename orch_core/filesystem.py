@@ -20,9 +20,12 @@ PERMISSION_ERRNOS = {errno.EACCES, errno.EPERM}
 
 
 def flush_folder(folder: Path) -> None:
-    """Fsync the directory `folder`, so that the names of new or renamed files in it survive a power failure.
+    """Fsync a directory, so that the names of new or renamed files in it survive a power failure.
 
     The call does nothing if the file system or the permissions do not allow syncing a directory.
+
+    Args:
+        folder: The directory to sync.
 
     Raises:
         OSError: If syncing fails for any other reason.
@@ -43,7 +46,10 @@ def flush_folder(folder: Path) -> None:
 
 
 def free_bytes(folder: Path) -> int | None:
-    """Return the free space of the file system that contains the directory `folder`.
+    """Return the free space of the file system that contains `folder`.
+
+    Args:
+        folder: An existing directory.
 
     Returns:
         The number of bytes available to unprivileged users, or None if the file system reports no size.
@@ -56,7 +62,11 @@ def free_bytes(folder: Path) -> int | None:
 
 
 def is_full(error: OSError) -> bool:
-    """Return whether a write has raised `error` because the disk is full or a quota is used up."""
+    """Return whether a write has failed because the disk is full or a quota is used up.
+
+    Args:
+        error: The exception that the write raised.
+    """
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 

@@ -65,7 +65,12 @@ class AgentCommand:
         return max(1, gpus // self.procs_per_worker)
 
     def with_variables(self, names: str, source: Mapping[str, str]) -> "AgentCommand":
-        """Return this command with the variables of `source` that match `names`, a list such as ``SEED,AWS_*``."""
+        """Return this command with more environment variables, for ``--on-opt env=NAMES``.
+
+        Args:
+            names: A comma-separated list of names, or of patterns such as ``AWS_*``.
+            source: The variables to choose from.
+        """
         chosen = {name: value for name, value in source.items() if any(map(partial(fnmatch, name), names.split(",")))}
         return replace(self, environment={**chosen, **self.environment})
 
@@ -108,7 +113,11 @@ class Launcher(ABC):
 
     @abstractmethod
     def room(self, workers: int) -> int:
-        """Return the number of workers per agent for a job with `workers` workers, if the user has not chosen one."""
+        """Return the number of workers per agent to use if the user has not chosen one.
+
+        Args:
+            workers: The job's total number of workers.
+        """
 
     @abstractmethod
     def start(self, count: int, workers: int) -> None:
