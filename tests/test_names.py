@@ -83,7 +83,7 @@ def test_the_extra_all_has_every_plugin() -> None:
 
 
 def test_the_import_rules_cover_every_plugin() -> None:
-    rules = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["tool"]["importlinter"]
+    rules = tomllib.loads((Path(__file__).parents[1] / ".ci/import_rules.toml").read_text())["tool"]["importlinter"]
     packages = {f"orch_{folder.name}" for folder in PLUGINS}
     assert packages <= set(rules["root_packages"])
     contracts = {contract["id"]: contract for contract in rules["contracts"]}
