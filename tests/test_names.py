@@ -6,11 +6,13 @@ A plugin that adds a command is named after the command alone, and the default p
 
 import re
 import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
 from hatchling.metadata.core import ProjectMetadata
 from hatchling.plugin.manager import PluginManager
+from packaging.requirements import Requirement
 
 from orch_core import __version__
 from orch_core.plugins import FACTORIES
@@ -54,12 +56,20 @@ def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
 
 
 def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:
-    from packaging.requirements import Requirement
-
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     [core] = [r for r in map(Requirement, project["dependencies"]) if r.name == "orch-core"]
     assert core.specifier.contains(__version__)
     assert not core.specifier.contains("99")
+
+
+def test_a_plugin_requires_our_other_distributions_from_its_own_release(folder: Path) -> None:
+    """Only the core's interface is stable. deptry checks that a plugin requires whatever it imports."""
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    for line in chain(project["dependencies"], *project.get("optional-dependencies", {}).values()):
+        name = Requirement(line).name
+        if name.startswith("orch-") and name != "orch-core":
+            suffix = "+local" if name.removeprefix("orch-") in PARTS else ""
+            assert line == f"{name}=={__version__}{suffix}"
 
 
 def test_a_plugin_has_the_version_of_the_core(folder: Path) -> None:

@@ -24,6 +24,7 @@ from orch_testing.live import LiveJob, plain_weights
 TREE = Path(__file__).parents[2]
 PROJECTS = [TREE / "pyproject.toml", *TREE.glob("plugins/*/pyproject.toml")]
 INSTALLATION = "docs/reference/installation.md"
+GIT = "git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false -c gc.auto=0"
 #: The README's script trains long enough for a person to kill a worker. Here it is short, and waits at a gate instead.
 EDITS = {
     "import torch\n": "import torch\nfrom orch_testing.gate import Gate\n",
@@ -75,6 +76,9 @@ class Environment:
     def orch_distributions(self):
         return {name: version for name, version in self.packages().items() if name.startswith("orch")}
 
+    def orch_versions(self):
+        return {version.removesuffix("+local") for version in self.orch_distributions().values()}
+
 
 @pytest.fixture(scope="module")
 def build_tools(tmp_path_factory):
@@ -100,8 +104,7 @@ def repository(tmp_path):
         if (TREE / name).is_file():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(TREE / name, folder / name)
-    git = "git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false -c gc.auto=0"
-    subprocess.run(f"git init -q && git add -A && {git} commit -qm test", shell=True, cwd=folder, check=True)
+    subprocess.run(f"git init -q && git add -A && {GIT} commit -qm test", shell=True, cwd=folder, check=True)
     return folder
 
 
@@ -120,9 +123,12 @@ def write_script(folder):
     return script
 
 
-def train_as_the_readme_says(environment, folder, weights):
-    """Run the README's job, kill its main worker, load the dashboard, and compare the weights with plain Python's."""
-    assert {version.removesuffix("+local") for version in environment.orch_distributions().values()} == {__version__}
+def train_as_the_readme_says(environment, folder, weights, *, is_disturbed=True):
+    """Run the README's job, load the dashboard, and compare the weights with plain Python's.
+
+    A disturbed job loses its main worker, and is then scaled down.
+    """
+    assert environment.orch_versions() == {__version__}
     folder.mkdir()
     script = write_script(folder)
     *words, name = shlex.split(command("README.md", "orch run"), comments=True)
@@ -134,15 +140,18 @@ def train_as_the_readme_says(environment, folder, weights):
     job.command = [*words, *added, name]
     with job:
         job.wait_step(10)
-        job.wait_out(job.kill_worker("w0.1"))
+        if is_disturbed:
+            job.wait_out(job.kill_worker("w0.1"))
         address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
         job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
-        job.wait_settled(3)  # a joiner that loses its source to the scaling is replaced, which is a second recovery
-        subprocess.run(["orch", "scale", "1"], env=job.env, check=True)
+        if is_disturbed:
+            job.wait_settled(3)  # a joiner that loses its source to the scaling is replaced, which is a second recovery
+            subprocess.run(["orch", "scale", "1"], env=job.env, check=True)
         (folder / "gate").touch()
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
-    assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ()), ended.output
+    assert (ended.summary["lost_steps"], ended.leftovers) == (0, ()), ended.output
+    assert len(ended.summary["recoveries"]) == (1 if is_disturbed else 0), ended.output
     assert ended.summary["weights_sha256"] == weights
     assert (folder / "model.pt").is_file()
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
@@ -174,7 +183,25 @@ def test_the_wheels_of_a_new_clone_work(repository, build_tools, weights, tmp_pa
     environment.type(command(INSTALLATION, "make wheels"), cwd=repository)
     environment.type(command(INSTALLATION, "pip install dist"), cwd=repository)
     shutil.rmtree(repository)
+    train_as_the_readme_says(environment, tmp_path / "project", weights, is_disturbed=False)
+
+
+@pytest.mark.thorough
+def test_the_readmes_install_line_upgrades_an_earlier_release(repository, build_tools, weights, tmp_path):
+    environment = Environment(tmp_path / "venv", repository)
+    environment.reuse_third_party_packages(build_tools)
+    line = command("README.md", "pip install")
+    environment.type(line.replace("git+URL", f"git+file://localhost{TREE}@1e3692a1"))
+    assert environment.orch_versions() == {"0.1.3"}
+    environment.type(line)
     train_as_the_readme_says(environment, tmp_path / "project", weights)
+
+    # In the next upgrade, the installed packages require each other's exact versions.
+    for file in (repository / "orch_core/version.py", *repository.glob("plugins/*/pyproject.toml")):
+        file.write_text(file.read_text().replace(__version__, "0.1.99"))
+    environment.type(f"{GIT} commit -qam next", cwd=repository)
+    environment.type(line)
+    assert environment.orch_versions() == {"0.1.99"}
 
 
 @pytest.mark.thorough
