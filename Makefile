@@ -79,8 +79,11 @@ help: ## Show this list
 test: $(COMPILED) ## Run the quick tests, among them real jobs with kills
 	@rm -f $(TIMES); $(PYTEST) --tier quick $(PARALLEL) --cpu-times $(TIMES) $(ARGS)
 
-test-system: $(COMPILED) install-system-tools ## Run the rest of CI: mutants, and every feature from end to end
-	@$(call parallel_then_alone,--tier system)
+test-system: $(COMPILED) install-system-tools ## Run all system tests: mutants, and every feature from end to end (PART=2/4 for a part)
+	@$(call parallel_then_alone,--tier system $(if $(PART),--part $(PART)))
+
+rotation-costs: $(COMPILED) ## Balance CI's three rotations by the CPU times of the last `make test-system`
+	@$(PYTEST) --collect-only -qq --tier system --balance-rotations build/cpu-times-test-system.jsonl
 
 # The results are put aside when all tests have passed, so that the next run begins anew.
 test-all: $(COMPILED) install-all-tools ## Run every test, or continue an unfinished run (PART=2/4 for a part)

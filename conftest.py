@@ -20,7 +20,13 @@ from tests.support import open_sockets, warm
 GRACE_S = hang_limit(5.0)  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session
 
-pytest_plugins = ["tests.support.tiers", "tests.support.results", "tests.support.cpu_time", "tests.support.features"]
+pytest_plugins = [
+    "tests.support.tiers",
+    "tests.support.results",
+    "tests.support.cpu_time",
+    "tests.support.features",
+    "tests.support.rotation",
+]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -1,6 +1,6 @@
 """Tests that this version opens the job folders and checkpoints of earlier releases.
 
-In the files of 3b084459, each job's token and TLS credentials were replaced after it had ended.
+In the files of 3b084459 and 1e3692a1, each job's token and TLS credentials were replaced after it had ended.
 """
 
 import json
@@ -18,6 +18,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
 from orch_dashboard_panel.sqlite_storage import History
 from orch_dashboard_panel.store import Store
+from orch_runtime.checkpoints import manifests
 from orch_testing.live import LiveJob, run_plain
 from tests.support.frameworks import check_resumed
 
@@ -26,7 +27,10 @@ CHECKPOINTS = STORED.with_name("aa0622f") / "checkpoints"
 SCRIPT = STORED.parents[1] / "scripts" / "small.py"  # it has written them
 FROZEN = STORED.with_name("59abd4f0")
 CONFIGURED = STORED.with_name("3b084459")
+STOPPED = STORED.with_name("1e3692a1")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
+
+pytestmark = pytest.mark.always
 
 
 @pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job", "bc9e95a2/job", "3b084459/job"])
@@ -56,7 +60,8 @@ def test_its_state_and_its_output_are_shown(orch: Callable[..., str]) -> None:
     assert orch("logs") == "w0.1 | THE END 15\n"
 
 
-@pytest.mark.parametrize("folder", ["f5a2894", "566e0ff/job"], indirect=True)  # aa0622f has the format of the first
+# aa0622f has the format of the first.
+@pytest.mark.parametrize("folder", ["f5a2894", "566e0ff/job", "1e3692a1/job"], indirect=True)
 def test_the_dashboard_has_its_history(folder: Path) -> None:
     store, history = Store(), History(folder / "dashboard.db")
     history.load(store)
@@ -234,8 +239,8 @@ def test_the_checkpoints_of_two_runs_are_good_and_the_last_is_the_result(orch, f
     assert json.loads(orch("status", "--json"))["checkpoint"]["step"] == 15
 
 
-@pytest.mark.parametrize("folder", ["3b084459/job"], indirect=True)
-def test_the_log_of_a_resumed_run_is_read(folder: Path) -> None:
+@pytest.mark.parametrize("folder", ["3b084459/job", "1e3692a1/job"], indirect=True)
+def test_the_raft_log_has_the_result_and_the_events_of_the_last_run(folder: Path) -> None:
     log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
     saved = log.open()
     log.close()
@@ -282,3 +287,42 @@ def test_a_job_goes_back_to_its_first_run_with_its_options_and_repeats_its_losse
     found, expected = (orch_jobs.curves("old", home)["loss"].dropna().loc[8:] for home in (job.home, stored))
     assert [*found] == pytest.approx([*expected], rel=1e-4)  # another CPU may round otherwise
     assert ended.summary["evaluated"] == pytest.approx(before["evaluated"], rel=1e-4)
+
+
+@pytest.mark.parametrize("folder", ["1e3692a1/job"], indirect=True)
+def test_a_job_with_a_replaced_worker_shows_its_status_history_and_curves(orch, folder: Path) -> None:
+    status = json.loads(orch("status", "--json"))
+    assert (status["status"], status["step"], status["view"]["members"]) == ("finished", 15, ["w0.1", "w1.2"])
+    assert "w0.1 | THE END 15\n" in orch("logs")
+    [incident] = json.loads(orch("history", "--json"))["incidents"]
+    assert (incident["kind"], incident["cause"]) == ("worker-lost", "SIGKILL")
+    expected = json.loads((STOPPED / "losses.json").read_text())["loader"]
+    assert [*orch_jobs.curves("old", folder.parent)["loss"]] == expected
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("kind", "loop"), [("paramserver", "loader"), ("steps", "steps"), ("unsent", "loader")])
+def test_a_stopped_job_resumes_with_the_losses_of_an_undisturbed_one(tmp_path, kind, loop) -> None:
+    shutil.copytree(STOPPED / kind, tmp_path / "home")
+    shutil.copy(STOPPED / "train.py", tmp_path)
+    store = []
+    if kind == "unsent":  # the copy's folder is named after the absolute path of its store, which has moved
+        store = ["--checkpoint", str(tmp_path / "store")]
+        old, new = (manifests.digest([path])[:8] for path in ("/srv/training/store", store[1]))
+        copies = tmp_path / "home/old/unsent"
+        (copies / old).rename(copies / new)
+    with LiveJob(tmp_path, "train.py", loop, workers=2, shards=None, options=["--resume", *store], name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert (ended.summary["resumed_at"], ended.summary["steps"]) == (7, 15)
+    expected = json.loads((STOPPED / "losses.json").read_text())[loop]
+    found = orch_jobs.curves("old", job.home)["loss"].dropna()
+    assert [*found] == pytest.approx(expected, rel=1e-4)  # another CPU may round otherwise
+
+
+@pytest.mark.parametrize("folder", ["1e3692a1/unsent"], indirect=True)
+def test_an_unsent_checkpoint_can_be_uploaded(orch, tmp_path: Path) -> None:
+    [row] = json.loads(orch("checkpoint", "ls", "--json"))
+    assert row["step"] == 7
+    orch("checkpoint", "copy", str(tmp_path / "store"), row["name"])
+    assert f"{row['name']} is good" in orch("checkpoint", "verify", "--checkpoint", str(tmp_path / "store"))

@@ -22,17 +22,27 @@ jobs:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 90
+    # With several runners, nothing has to rotate as in .ci/run.
+    strategy:
+      fail-fast: false
+      matrix:
+        targets:
+          - check check-features install-system-tools test
+          - test-system PART=1/4
+          - test-system PART=2/4
+          - test-system PART=3/4
+          - test-system PART=4/4
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
-      - run: bash .ci/run
+      - run: make ${{ matrix.targets }} ARGS=--require-features
       - if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: cpu-times
+          name: cpu-times-${{ strategy.job-index }}
           path: build/cpu-times-*.jsonl
 
   all:

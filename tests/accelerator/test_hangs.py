@@ -23,7 +23,8 @@ pytestmark = [
 )
 def test_the_worker_whose_device_hangs_is_replaced_and_the_weights_are_the_same(tmp_path, reads):
     env = {**FakeHost.create(tmp_path / "devices", 4).environment, "HANGS": "w1.1", "READS": reads}
-    with LiveJob(tmp_path, SCRIPT, workers=4, shards=4, env=env, options=["--device-patience", "4"]) as job:
+    options = ["--coordinators", "1", "--device-patience", "4"]
+    with LiveJob(tmp_path, SCRIPT, workers=4, shards=4, env=env, options=options) as job:
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
     events = [json.loads(line) for line in (job.home / job.name / "events.jsonl").read_text().splitlines()]

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.live
 def test_neither_workers_nor_deaths_nor_errors_of_a_device_change_the_weights(tmp_path):
     gate = tmp_path / "gate"
     disturbed = {"FAILS": "w1.1:4", "ORCH_FAILPOINTS": "barrier-sent:9:kill@w2.1", "GATE": str(gate)}
-    with LiveJob(tmp_path, SCRIPT, workers=4, shards=4, env=disturbed) as job:
+    with LiveJob(tmp_path, SCRIPT, workers=4, shards=4, env=disturbed, options=["--coordinators", "1"]) as job:
         job.wait("both replacements", lambda status: status["restarts"] >= 2)
         gate.touch()
         ended = job.finish()

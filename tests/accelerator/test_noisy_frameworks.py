@@ -15,8 +15,11 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "noisy_frameworks.py"
 @pytest.mark.skipif(torch.cuda.is_available(), reason="it needs the simulated device")
 @pytest.mark.parametrize("framework", ["accelerate", "lightning"])
 @pytest.mark.parametrize("class_weight", [1, pytest.param(5, marks=pytest.mark.thorough)])
+@pytest.mark.always
 def test_batches_are_divided_unless_classes_have_weights(tmp_path, monkeypatch, framework, class_weight):
     preloads.use(monkeypatch, framework)
-    ended = run_job(tmp_path, SCRIPT, framework, str(class_weight), workers=2, shards=2)
+    ended = run_job(
+        tmp_path, SCRIPT, framework, str(class_weight), workers=2, shards=2, options=["--coordinators", "1"]
+    )
     assert (ended.code, ended.summary["steps"]) == (0, 12), ended.output[-4000:]
     assert ("batches are not split" in ended.output) == (class_weight != 1)

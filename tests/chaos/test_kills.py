@@ -22,7 +22,7 @@ SHARDS = 6  # two for each of three workers, three for each of two
 GATE = "gate"  # in the job's folder; see `hurry`
 
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.always]
 
 
 def small(folder: Path, **more: Any) -> LiveJob:

@@ -52,6 +52,7 @@ def check(ended: Ended) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("servers", [0, *(pytest.param(count, marks=pytest.mark.thorough) for count in (1, 2))])
+@pytest.mark.always
 def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> None:
     rng = random.Random(servers)
     with owned(tmp_path, f"servers={servers}") as job:

@@ -11,7 +11,7 @@ from tests.differential.runs import KILLED, RESUMED, UNDISTURBED
 from tests.differential.verdicts import EQUAL, NAMED, examine
 from tests.support.tiers import thorough_except
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.always]
 
 SEEDS = {"own": 1104, "accelerate": 11593, "trainer": 11714, "lightning": 19535}  # chosen for their many idioms
 ASKS_PROCESS_GROUP = 9

@@ -125,6 +125,7 @@ def test_a_job_of_several_buckets_equals_the_direct_computation_through_a_kill(n
 
 
 @pytest.mark.live
+@pytest.mark.always
 def test_with_per_worker_batches_a_strategy_sees_the_gradient_of_each_rank_unscaled(tmp_path: Path) -> None:
     (site := tmp_path / "site").mkdir()
     install(site, "ClipByNorm")

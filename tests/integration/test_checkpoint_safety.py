@@ -58,6 +58,7 @@ def test_other_arguments_are_named_and_orch_resume_takes_the_recorded_ones(job):
     job.check_weights(ended, "0.5")
 
 
+@pytest.mark.always
 def test_going_back_keeps_its_arguments_through_a_crash_and_a_failure_without_a_checkpoint(job):
     job.env["EPOCHS"] = "20"
     job.start(f"{RUN} --job j --workers 1 --checkpoint-every 7 train.py 1")

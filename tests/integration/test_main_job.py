@@ -32,6 +32,7 @@ def of_two(tmp_path_factory: pytest.TempPathFactory) -> Ended:
 
 
 @pytest.mark.cold
+@pytest.mark.always
 def test_the_number_of_workers_does_not_change_the_weights(tmp_path: Path, plain: Ended, of_two: Ended) -> None:
     hashes = {n: sha(run_job(tmp_path / f"w{n}", SMALL, workers=n)) for n in (1, 5)}
     hashes |= {0: sha(plain), 2: sha(of_two)}

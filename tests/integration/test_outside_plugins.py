@@ -146,6 +146,7 @@ def test_the_packages_pass_their_own_tests_and_import_only_public_names(home):
     assert used - json.loads(guard["RECORD"].read_text()).keys() == set()
 
 
+@pytest.mark.always
 def test_a_subclass_of_all_reduce_trains_with_its_own_reduce(home, tmp_path):
     script = TREE / "tests/scripts/small.py"
     ended = run_job(tmp_path, script, workers=1, options=["--sync=signs", "--coordinators=1"], env=env(home))

@@ -67,6 +67,7 @@ def check(folder, loops, *, resumed_at=None, epochs=EPOCHS, **env):
     ]
 
 
+@pytest.mark.always
 def test_gradients_that_are_accumulated_over_steps_are_kept(tmp_path):
     loops = """
         for epoch in run.epochs(int(os.environ["EPOCHS"])):
@@ -159,6 +160,7 @@ def test_a_job_with_several_steps_per_batch_or_loops_per_epoch_goes_on_where_it_
     check(tmp_path, SEVERAL[loops], STOP_AT=stop_at)
 
 
+@pytest.mark.always
 def test_what_was_saved_at_the_beginning_of_an_epoch_is_not_replaced_when_a_job_goes_on_within_it(tmp_path):
     loops = """
         for epoch in run.epochs(int(os.environ["EPOCHS"])):

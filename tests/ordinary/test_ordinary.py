@@ -74,6 +74,7 @@ def test_few_lines_change_and_none_in_the_training_loop(name):
 
 @pytest.mark.live
 @pytest.mark.parametrize("name", thorough_except(COMPARABLE, ["gpt", "unet"]))
+@pytest.mark.always
 def test_with_one_shard_the_numbers_are_those_of_plain_pytorch(name, tmp_path):
     script = tmp_path / f"{name}.py"
     script.write_text(plain(name))
@@ -85,6 +86,7 @@ def test_with_one_shard_the_numbers_are_those_of_plain_pytorch(name, tmp_path):
 
 @pytest.mark.live
 @pytest.mark.parametrize("name", thorough_except(COMPARABLE, ["mnist"]))
+@pytest.mark.always
 def test_two_workers_train_what_one_process_does_also_when_each_of_them_is_killed(name, tmp_path):
     script, jobs = HERE / f"{name}.py", {"workers": 2, "shards": 2, "options": ONE}
     alone = run_plain(tmp_path / "alone", script, shards=2)

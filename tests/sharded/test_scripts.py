@@ -57,6 +57,7 @@ def test_slices_cover_a_shard_once_and_every_process_loads_something(samples, sl
         ("generation", 2),
     ],
 )
+@pytest.mark.always
 def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
     found, errors = outcomes(case, processes)
     assert found == ["ok"] * processes, errors
@@ -101,6 +102,7 @@ def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):
         ("framework", "NeedsTorchrun: --procs-per-worker does not work with the Trainer"),
     ],
 )
+@pytest.mark.always
 def test_a_script_that_would_get_a_wrong_result_or_hang_is_refused(case, message):
     found, errors = outcomes(case, 2)
     assert re.match(message, found[0]), errors
@@ -115,7 +117,8 @@ def test_a_constant_weight_for_unequal_slices_is_warned_of_once():
 
 
 def sharded_job(folder, processes, *arguments):
-    ended = run_job(folder, SCRIPT, *arguments, workers=2, shards=2, options=("--procs-per-worker", str(processes)))
+    options = ("--coordinators", "1", "--procs-per-worker", str(processes))
+    ended = run_job(folder, SCRIPT, *arguments, workers=2, shards=2, options=options)
     assert ended.code == 0, ended.output[-3000:]
     return ended
 

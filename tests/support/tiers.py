@@ -19,6 +19,16 @@ _MARK = re.compile(r"pytest\.mark\.(\w+)")
 _MODULE_MARK = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", re.MULTILINE)
 
 
+def marks_of(item: pytest.Item) -> set[str]:
+    """Return the names of a test's marks, including those of its module."""
+    return {mark.name for mark in item.iter_markers()}
+
+
+def file_of(item: pytest.Item) -> str:
+    """Return the path of a test's file, relative to the repository."""
+    return item.nodeid.partition("::")[0]
+
+
 def tier_of(marks: Collection[str]) -> str:
     """Return the tier of a test that has the marks with these names."""
     if "thorough" in marks:
@@ -75,10 +85,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if tiers := config.getoption("tier"):
-        keep_only(config, items, lambda item: tier_of({mark.name for mark in item.iter_markers()}) in tiers)
+        keep_only(config, items, lambda item: tier_of(marks_of(item)) in tiers)
     if part := config.getoption("part"):
         number, count = part
-        keep_only(config, items, lambda item: zlib.crc32(item.nodeid.partition("::")[0].encode()) % count == number - 1)
+        keep_only(config, items, lambda item: zlib.crc32(file_of(item).encode()) % count == number - 1)
 
 
 def _part(text: str) -> tuple[int, int]:

@@ -44,6 +44,7 @@ def test_two_devices_give_the_result_of_lightnings_two_processes(tmp_path, args,
     compare(tmp_path, args, kills="w0@step-5", options=options, **env)
 
 
+@pytest.mark.always
 def test_synchronized_batch_norm_sees_the_samples_of_all_devices(tmp_path):
     whole = "--model.norm=true --model.batch=32"
     compare(tmp_path, f"{whole} --trainer.sync_batchnorm=true", reference=whole, options="--per-worker-batches")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.frameworks import check_resumed
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600), pytest.mark.always]
 
 STORED = Path(__file__).with_name("stored") / "566e0ff"
 thorough = pytest.mark.thorough

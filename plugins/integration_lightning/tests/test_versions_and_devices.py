@@ -29,6 +29,7 @@ trainer.fit(Net(), torch.utils.data.DataLoader(torch.randn(64, 4), 4))
 
 @pytest.mark.live
 @pytest.mark.parametrize(("accelerator", "steps"), [("auto", 8), pytest.param("cpu", 16, marks=pytest.mark.thorough)])
+@pytest.mark.always
 def test_the_default_of_devices_is_every_gpu_of_the_host(tmp_path, accelerator, steps):
     (tmp_path / "train.py").write_text(SCRIPT)
     ended = run_job(tmp_path, "train.py", accelerator, workers=1, shards=None)

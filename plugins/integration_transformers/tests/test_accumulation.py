@@ -97,6 +97,7 @@ def test_the_weights_are_those_of_an_exchange_after_every_batch(tmp_path, kind):
         pytest.param("plain", ("--skip-steps", "9"), "the guard or --skip-steps may skip", marks=thorough),
     ],
 )
+@pytest.mark.always
 def test_a_job_that_needs_every_exchange_keeps_it_and_says_why(tmp_path, kind, options, why):
     ended = on_orch(tmp_path, kind, *options)
     assert f"{SLOW}, and not once per optimizer step, because {why}" in ended.output

@@ -50,6 +50,7 @@ def orch(folder, *words, code=0):
 
 
 @pytest.mark.live
+@pytest.mark.always
 def test_a_trainer_that_converts_its_batches_gets_the_weights_of_one_process(tmp_path):
     ours, alone = (
         json.loads(re.search(r"final weights (.*)", orch(tmp_path, *words, SCRIPT, "converts"))[1])
@@ -59,6 +60,7 @@ def test_a_trainer_that_converts_its_batches_gets_the_weights_of_one_process(tmp
 
 
 @pytest.mark.live
+@pytest.mark.always
 def test_a_trainer_that_reads_more_data_is_refused_before_an_update_with_a_command_that_works(tmp_path):
     output = orch(tmp_path, "run", "--workers=2", "--coordinators=1", SCRIPT, "reads", code=2)
     assert "has updated" not in output

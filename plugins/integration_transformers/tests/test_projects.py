@@ -52,6 +52,7 @@ def test_the_last_saves_survive_when_training_ends_within_an_epoch(tmp_path, scr
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", script, LAST=last))
 
 
+@pytest.mark.always
 def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path):
     ended = run_project(tmp_path, LOOP, kills="w0@epoch2.pt", DECAYS="1")
     assert ended.code == 1
@@ -104,6 +105,7 @@ def test_a_trainer_keeps_its_folder_its_curves_and_its_callbacks_saves(tmp_path,
 
 
 @needs_trackers
+@pytest.mark.always
 def test_workers_with_different_settings_are_refused_before_any_update(tmp_path):
     ended = run_project(tmp_path, TRAINER, DIFFERS="w1.1")
     assert ended.code == 2
@@ -128,6 +130,7 @@ def test_a_score_does_not_pass_on_without_its_weights_and_both_are_named_also_af
     torch.testing.assert_close(torch.load(tmp_path / "out/best.pt")[2], weights)  # only w0 had these tensors
 
 
+@pytest.mark.always
 def test_a_librarys_log_survives_its_deletion_and_gets_each_missed_steps_own_values(tmp_path):
     ended = run_project(tmp_path, script := LOOP.with_stem("library_log"), kills="w0@step-3")
     assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support import scenarios
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600), pytest.mark.always]
 
 SCRIPTS = Path(__file__).parent / "scripts"
 ENVIRONMENT = {"PYTHONPATH": older} if (older := os.environ.get("TRANSFORMERS")) else {}

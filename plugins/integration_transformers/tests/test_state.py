@@ -41,6 +41,7 @@ def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, arg
     ("script", "args"),
     [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer")],
 )
+@pytest.mark.always
 def test_per_worker_batches_are_those_of_torchrun(tmp_path, monkeypatch, script, args):
     preloads.use(monkeypatch, "transformers")
     expected = reference(tmp_path / "torchrun", script, *args, processes=2, env=ENVIRONMENT)

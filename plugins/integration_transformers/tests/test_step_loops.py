@@ -78,6 +78,7 @@ def test_what_a_resume_cannot_restore_is_named(tmp_path, kind, stop_at, expected
     assert [text in warning for text, warning in zip(expected, warnings, strict=True)] == [True] * len(expected)
 
 
+@pytest.mark.always
 def test_a_resume_at_the_start_of_a_pass_keeps_the_save_of_an_earlier_phase(tmp_path):
     alone(tmp_path, "saves_between_phases", stop_at=10)
     (warning,) = alone(tmp_path, "saves_between_phases").summary["warnings"]
@@ -101,5 +102,6 @@ def test_an_installed_program_that_imports_accelerate_late_has_one_folder(tmp_pa
     assert sorted(os.listdir(folder)) == [f"step-{step}" for step in range(1, 7)]
 
 
+@pytest.mark.always
 def test_an_iterator_that_outlasts_an_epoch_is_refused(tmp_path):
     assert "reads an iterator of its training loader after" in alone(tmp_path, "short_epochs", code=2).output

@@ -208,6 +208,7 @@ def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights_for_the_ne
     assert "has finished before with another data set" in output
 
 
+@pytest.mark.always
 def test_a_wrong_resume_ends_the_job_and_so_does_another_command_with_its_folder(tmp_path):
     output = train(tmp_path, *AUTOSAVE, TRAINER, "forgetful", faults="notice:1:5", code=2)
     assert "tensors differ from those that were saved" in output
@@ -225,6 +226,7 @@ def test_a_script_that_cannot_be_saved_is_refused_before_its_first_step(tmp_path
 
 
 @pytest.mark.parametrize("features", ["fsdp", pytest.param("fsdp shards", marks=THOROUGH)])
+@pytest.mark.always
 def test_a_full_disk_and_a_late_save_are_reported_and_leave_the_previous_save(tmp_path, features):
     script = TRAINER, *features.split()
     with small_disk(tmp_path / "saves") as disk, SavedJob(Here(), tmp_path, os.environ | variables_for(TRAINER)) as job:

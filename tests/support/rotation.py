@@ -1,0 +1,99 @@
+"""A pytest plugin that runs only a third of the rotating live tests (``--rotation K``), so that CI stays short.
+
+A system test rotates if it is `live` and has none of the marks `ALWAYS_MARKS`. Tests rotate by file, because the tests
+of a file often share a job. The thirds are balanced by the CPU times in `COSTS`, which `make rotation-costs` updates.
+`rotation_choice.py` decides which third a commit gets.
+"""
+
+import json
+import zlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import pytest
+
+from tests.support import cpu_time
+from tests.support.rotation_choice import ROTATIONS, changed_files
+from tests.support.tiers import SYSTEM, file_of, keep_only, marks_of, tier_of
+
+COSTS = Path(".ci/rotation_costs.json")
+ALWAYS_MARKS = frozenset({"proves", "always"})
+
+
+class Thirds:
+    """An assignment of test files to rotations that makes the rotations about equally expensive."""
+
+    def __init__(self, costs_s: Mapping[str, float]) -> None:
+        self.totals_s = dict.fromkeys(ROTATIONS, 0.0)
+        self._rotations: dict[str, int] = {}
+        for file in sorted(costs_s, key=lambda file: (-costs_s[file], file)):
+            cheapest = min(ROTATIONS, key=self.totals_s.__getitem__)
+            self._rotations[file] = cheapest
+            self.totals_s[cheapest] += costs_s[file]
+
+    def rotation_of(self, file: str) -> int:
+        """Return the rotation that runs `file`. A file whose cost is not recorded yet is placed by its name."""
+        by_name = ROTATIONS[zlib.crc32(file.encode()) % len(ROTATIONS)]
+        return self._rotations.get(file, by_name)
+
+
+def rotates(marks: Collection[str]) -> bool:
+    """Return whether a test with these marks is in only one of the rotations."""
+    return tier_of(marks) == SYSTEM and "live" in marks and ALWAYS_MARKS.isdisjoint(marks)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("orch")
+    group.addoption("--rotation", type=int, choices=ROTATIONS, help="run only this third of the rotating live tests")
+    group.addoption(
+        "--changed-since", metavar="COMMIT", help="with --rotation: also run the test files that differ from COMMIT"
+    )
+    group.addoption("--balance-rotations", type=Path, metavar="FILE", help=f"update {COSTS} from a file of --cpu-times")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    rotation = config.getoption("rotation")
+    if rotation is None:
+        return
+    thirds = Thirds(json.loads((config.rootpath / COSTS).read_text()))
+    since = config.getoption("changed_since")
+    try:
+        changed = changed_files(config.rootpath, since) if since else set()
+    except LookupError as error:
+        raise pytest.UsageError(str(error)) from error
+
+    def is_wanted(item: pytest.Item) -> bool:
+        file = file_of(item)
+        return not rotates(marks_of(item)) or file in changed or thirds.rotation_of(file) == rotation
+
+    keep_only(config, items, is_wanted)
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    times = session.config.getoption("balance_rotations")
+    if times and not session.testsfailed:
+        _update_costs(session, times)
+
+
+def _update_costs(session: pytest.Session, times: Path) -> None:
+    """Store the CPU time of each file's rotating tests. A file that `times` does not cover keeps its earlier cost."""
+    if not times.is_file():
+        raise pytest.UsageError(f"{times} does not exist: run `make test-system` first")
+    rows = map(json.loads, times.read_text().splitlines())
+    test_costs_s = {row["test"]: row[cpu_time.PROPERTY] for row in rows}
+    tests_by_file = defaultdict(list)
+    for item in session.items:
+        if rotates(marks_of(item)):
+            tests_by_file[file_of(item)].append(item.nodeid)
+
+    path = session.config.rootpath / COSTS
+    earlier_s = json.loads(path.read_text())
+    costs_s = {}
+    for file, tests in sorted(tests_by_file.items()):
+        if all(test in test_costs_s for test in tests):
+            costs_s[file] = round(sum(test_costs_s[test] for test in tests))
+        elif file in earlier_s:
+            costs_s[file] = earlier_s[file]
+    path.write_text(json.dumps(costs_s, indent=1) + "\n")
+    print(f"CPU seconds of the rotating tests: {json.dumps(Thirds(costs_s).totals_s)}")
