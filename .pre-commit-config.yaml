@@ -14,7 +14,7 @@ repos:
         types: [python]
       - id: import-rules
         name: import rules
-        entry: .venv/bin/lint-imports --config .ci/import_rules.toml --no-logo
+        entry: .venv/bin/lint-imports .ci/import_rules.toml --no-logo
         language: system
         types: [python]
         pass_filenames: false

@@ -103,7 +103,7 @@ check: $(STAMP) $(BIN)/deno $(PROTOC) ## Lint, format, types, import rules, depe
 	DENO_NO_UPDATE_CHECK=1 $(BIN)/deno lint --rules-include=eqeqeq,no-eval plugins/dashboard_panel/orch_dashboard_panel
 	$(BIN)/mypy
 	@for example in examples/*; do $(BIN)/mypy $$example || exit 1; done
-	$(BIN)/lint-imports --config .ci/import_rules.toml --no-logo --no-cache
+	$(BIN)/lint-imports .ci/import_rules.toml --no-logo --no-cache
 	$(PY) .ci/public_api.py
 	$(PY) .ci/runtime_api.py
 	@for dist in $(DISTS); do \
