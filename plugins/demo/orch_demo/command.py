@@ -19,9 +19,9 @@ REPORTS = "orch-demo"  # in the current folder
 PANEL = ("dashboard", "panel")
 
 
-@click.command("demo", short_help="See for yourself: scenarios that run here and check their claims.")
+@click.command("demo", short_help="Run a demo of orch on this machine, and check its results.")
 @click.argument("name", required=False, metavar="[NAME]")
-@click.option("--dashboard", is_flag=True, help="Serve orch's live page meanwhile.")
+@click.option("--dashboard", is_flag=True, help="Show the demo's job in the dashboard.")
 @click.option(
     "--report",
     "folder",
@@ -69,7 +69,9 @@ def load() -> "Mapping[str, Scenario]":
 
 def listing(scenarios: "Mapping[str, Scenario]") -> str:
     lines = [f"  {name:12}{one.about}  [{one.lasts_s} s]" for name, one in scenarios.items()]
-    return "\n".join(["Demos that run for real on this machine:", "", *lines, "", "Start one with `orch demo NAME`."])
+    return "\n".join(
+        ["Each demo trains a real job on this machine:", "", *lines, "", "Start one with `orch demo NAME`."]
+    )
 
 
 def play(scenario: "Scenario", stage: "Stage") -> int:
@@ -83,7 +85,7 @@ def play(scenario: "Scenario", stage: "Stage") -> int:
         scenario.play(stage)
     except (Hung, Refused) as error:
         sentence, _, more = str(error).partition("\n")
-        stage.say(f"This demo has not come to its end: {sentence}")
+        stage.say(f"This demo did not finish: {sentence}")
         stage.claim(Claim.broken("The demo runs to its end"))
         click.echo(more, err=True)
     page = report.write(scenario, stage)
@@ -123,5 +125,5 @@ def _has_dashboard() -> bool:
 
     if any((found.kind, found.name) == PANEL for found in plugins.installed().available()):
         return True
-    click.echo(f"This demo runs without a page, because {plugins.missing(*PANEL)}.\n")
+    click.echo(f"This demo runs without a dashboard, because {plugins.missing(*PANEL)}.\n")
     return False

@@ -48,7 +48,7 @@ def network(*, visible: bool) -> tuple[Network, str]:
     """Return simulated hosts and a sentence that describes them. With `visible`, a local browser can reach them."""
     reason = "a browser cannot look into network namespaces" if visible else netns.why_not()
     if reason is None:
-        return netns.Hosts(HOSTS), "Each host is a network namespace, and a cut is as silent as that of a cable."
+        return netns.Hosts(HOSTS), "Each host is a network namespace, and a partition drops packets without any error."
     about = "so each host is a loopback address, and what hosts send to each other passes a relay that can hold it back"
     return Relays(HOSTS), f"{reason[0].upper()}{reason[1:]}, {about}."
 

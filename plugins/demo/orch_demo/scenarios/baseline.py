@@ -20,7 +20,7 @@ def play(stage: Stage) -> None:
         began, _ = job.wait_seconds(stage.seconds(TRAINS_S))
         job.wait_step(LEARNS)
         ended = time.monotonic()
-        stage.say(f"{speed(job.steps(), began, ended):.0f} steps a second. That is enough: `orch stop`.")
+        stage.say(f"{speed(job.steps(), began, ended):.0f} steps per second. `orch stop` now ends the job.")
         summary, together = job.end(), job.steps()
     alone = stage.compare(summary)
     equal = sum(one.loss == other.loss for one, other in zip(together, alone, strict=False))
@@ -29,7 +29,7 @@ def play(stage: Stage) -> None:
     stage.claim(Claim.at_most("The network has learned: the loss has at least halved, to", last, first / 2))
     stage.figures |= {"steps": summary["steps"], "steps_per_s": summary["steps_per_s"], "loss": last}
     curves = [Series("three workers", _curve(together)), Series("one process", _curve(alone), dashed=True)]
-    about = "The two lines coincide: the number of workers does not change the maths."
+    about = "The two lines coincide: the number of workers does not change the result."
     stage.chart(Lines("Loss", about, curves, across="step"))
 
 
@@ -47,7 +47,7 @@ def _curve(steps: list[Entry]) -> list[tuple[float, float]]:
 SCENARIO = Scenario(
     "baseline",
     "Three workers train together, and the result is that of one process",
-    "Three workers train a small network on made-up patterns for 15 s. Then one process repeats the same steps "
+    "Three workers train a small network on synthetic data for 15 s. Then one process repeats the same steps "
     "alone, and both are compared.",
     45,
     play,

@@ -55,8 +55,8 @@ def play(stage: Stage) -> None:
     by_clock = share >= FREE
     if not by_clock:
         stage.say(
-            f"Other programs run here, too: workers got only {share:.0%} of a core at times, so the clock shows no "
-            "speed-up. Steps are judged by the processor's time that each worker needs for them."
+            f"This machine is busy: at times a worker got only {share:.0%} of a core, which hides any "
+            "speed-up. The demo therefore compares the CPU time that each worker needs for a step."
         )
     stage.figures |= {"least_share_of_a_core": share, "judged_by": BY_CLOCK if by_clock else BY_CPU}
     farthest = every[-1] * FARTHER
@@ -66,8 +66,8 @@ def play(stage: Stage) -> None:
         curves += _judge(stage, sync, samples, colour)
     about = (
         f"Steps per second compared with one worker{'' if by_clock else ', by processor time'}. Dots were measured, "
-        "dashed lines are a fit: it is a guess beyond twice the largest size that was measured, and it knows nothing "
-        "of slower networks."
+        "dashed lines are predicted by Amdahl's law. The prediction is unreliable beyond twice the measured "
+        "number of workers, and assumes that the network is as fast as this machine."
     )
     stage.chart(Lines("Speed-up", about, curves, across="workers"))
     bars = [
@@ -75,7 +75,7 @@ def play(stage: Stage) -> None:
         for sync, some in visits.items()
         for size in every
     ]
-    stage.chart(Bars("Where the time of a step goes", "By the clock, the mean over all workers.", PARTS, bars, "ms"))
+    stage.chart(Bars("Where the time of a step goes", "Elapsed time, averaged over all workers.", PARTS, bars, "ms"))
 
 
 def sizes(cores: int) -> Sequence[int]:
@@ -132,16 +132,20 @@ def _judge(stage: Stage, sync: str, samples: Sequence[amdahl.Sample], colour: in
     found, means = amdahl.fit(samples), amdahl.means(samples)
     largest = max(means)
     gained = means[1] / means[largest]
-    stage.say(f"{_name(sync)}: {largest} workers are {gained:.2f} times as fast as one.")
+    efficiencies = {workers: 100 * means[1] / mean / workers for workers, mean in means.items()}
+    for workers in sorted(means)[1:]:
+        speed_up = f"{workers} workers are {means[1] / means[workers]:.2f} times as fast as one"
+        stage.say(f"{_name(sync)}: {speed_up}, which is an efficiency of {efficiencies[workers]:.0f}%.")
     expected = {n: _expected(found, samples, n) for n in (2 * largest, FARTHER * largest)}
     words = [f"{row['fit']:.1f} times with {n} ({row['low']:.1f} to {row['high']:.1f})" for n, row in expected.items()]
-    stage.say(f"With a core for each, the fit expects {' and '.join(words)}. {_trust(len(means))}")
+    stage.say(f"With a core for each worker, the predicted speed-up is {' and '.join(words)}. {_trust(len(means))}")
     by = "" if stage.figures["judged_by"] == BY_CLOCK else f", by {BY_CPU}"
-    text = f"{_name(sync)}: {largest} workers are faster than one{by}"
+    text = f"{_name(sync)}: at {efficiencies[largest]:.0f}% efficiency, {largest} workers are faster than one{by}"
     stage.claim(Claim.at_least(text, gained, LEAST, "times"))
     stage.figures[sync] = {
         "samples": samples,
         "step_s": means,
+        "efficiency_percent": efficiencies,
         "fixed_s": found.fixed_s,
         "shared_s": found.shared_s,
         "fit_error": amdahl.error(samples, found),
@@ -159,8 +163,8 @@ def _expected(found: amdahl.Fit, samples: Sequence[amdahl.Sample], workers: int)
 
 def _trust(measured: int) -> str:
     if measured == 2:
-        return "A fit through two sizes is always exact, so nothing has tested its form: take it as a guess."
-    return f"It was made from {measured} sizes; trust it up to twice the largest."
+        return "This is a rough estimate, because only two worker counts were measured."
+    return f"It is based on {measured} worker counts, and is unreliable beyond twice the largest."
 
 
 def _name(sync: str) -> str:
@@ -169,9 +173,9 @@ def _name(sync: str) -> str:
 
 SCENARIO = Scenario(
     "efficiency",
-    "One worker, two, three ...: how fast, where the time goes, and what more would bring",
-    "A job trains with one worker up to one per core, back and forth; first with all-reduce, then with a parameter "
-    "server. A fit says what more machines would bring, and how far to trust that.",
+    "How much faster training gets with more workers, and where the time goes",
+    "A job is scaled between one worker and one worker per core, first with all-reduce, then with a parameter "
+    "server. The efficiency is the speed-up divided by the number of workers, so 100% is ideal.",
     80,
     play,
 )

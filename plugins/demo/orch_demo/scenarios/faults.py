@@ -20,17 +20,17 @@ AFTER_S = 1.0  # how long the leader's death is watched
 TIMEOUT_S = 2  # of --step-timeout
 SLACK_S = 1.0  # what a busy machine may add to a pause
 PARTS = {
-    "detect_ms": "until it is noticed",
-    "agree_ms": "until the coordinators agree on who is left",
-    "reform_ms": "until the others are connected anew",
-    "redo_ms": "until the open step is done",
+    "detect_ms": "detecting the failure",
+    "agree_ms": "agreeing on the remaining workers",
+    "reform_ms": "reconnecting the workers",
+    "redo_ms": "finishing the interrupted step",
 }
 
 
 def play(stage: Stage) -> None:
     with stage.job("faults", workers=WORKERS, options=["--step-timeout", str(TIMEOUT_S)]) as job:
         stage.greet(job, WORKERS)
-        stage.say(f"{WORKERS} workers and 3 coordinators run. First a look at them undisturbed.")
+        stage.say(f"{WORKERS} workers and 3 coordinators run. The demo first measures them without faults.")
         began, ended = job.wait_seconds(stage.seconds(CALM_S))
         calm = longest_pause(job.steps(), began, ended)
         stage.say(f"The longest pause between two steps was {1000 * calm:.0f} ms.")
@@ -45,9 +45,11 @@ def play(stage: Stage) -> None:
     stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
     stage.figures["recoveries"] = summary["recoveries"]
     stage.chart_speed("Three faults, and no restart of the job.", steps, "steps/s")
-    stage.chart(Lanes("Who trained when", "Each box is a process.", lives(job.diaries(), stage.since), stage.marks))
+    stage.chart(
+        Lanes("When each worker trained", "Each box is a process.", lives(job.diaries(), stage.since), stage.marks)
+    )
     bars = [_bar(recovery) for recovery in summary["recoveries"]]
-    about = f"Where the time of each recovery went. That of the hang is without the {TIMEOUT_S} s of its timeout."
+    about = f"The phases of each recovery. The hang's timeout of {TIMEOUT_S} s is not included."
     stage.chart(Bars("Recoveries", about, list(PARTS.values()), bars, "ms"))
     stage.compare(summary)
 
@@ -57,9 +59,9 @@ def _kill_a_worker(stage: Stage, job: Job, calm: float) -> None:
     victim = before[1]
     at = stage.mark("worker killed")
     os.kill(victim["pid"], signal.SIGKILL)
-    stage.say(f"kill -9 {victim['pid']}: that was the worker {victim['id']}.")
+    stage.say(f"kill -9 {victim['pid']} kills the worker {victim['id']}.")
     after = members(job.wait_out(victim["id"]))
-    stage.say(f"The others went on after {1000 * _pause(job, at):.0f} ms, with the same step.")
+    stage.say(f"The other workers finished the same step after a pause of {1000 * _pause(job, at):.0f} ms.")
     kept = {w["pid"] for w in before if w is not victim} <= {w["pid"] for w in after}
     job.wait_full(WORKERS)
     back, pause = time.monotonic() - at, _pause(job, at)
@@ -79,13 +81,13 @@ def _kill_the_leader(stage: Stage, job: Job, calm: float) -> None:
     leader = job.leader_pid()
     at = stage.mark("leader killed")
     os.kill(leader, signal.SIGKILL)
-    stage.say(f"kill -9 {leader}: that was the coordinator that leads.")
+    stage.say(f"kill -9 {leader} kills the leading coordinator.")
     job.wait_leader(other_than=leader)
     took = time.monotonic() - at
-    stage.say(f"Another one leads after {1000 * took:.0f} ms.")
+    stage.say(f"Another coordinator was elected after {1000 * took:.0f} ms.")
     job.wait_seconds(AFTER_S)
     pause = _pause(job, at)
-    stage.say(f"Training has not waited for that: at most {1000 * pause:.0f} ms between two steps.")
+    stage.say(f"Training continued during the election, with at most {1000 * pause:.0f} ms between two steps.")
     stage.figures |= {"leader_killed_pause_s": pause, "new_leader_s": took}
     stage.claim(
         Claim.at_most("Killing the leader lengthens a pause between steps by", max(0.0, pause - calm), SLACK_S, "s")
@@ -104,9 +106,9 @@ def _hang(stage: Stage, job: Job) -> None:
     stage.say(f"orch says: {event['text']}.")
     job.wait_out(victim["id"])
     pause = _pause(job, at)
-    stage.say(f"The others went on after {pause:.1f} s, {TIMEOUT_S} s of which were the timeout.")
+    stage.say(f"The other workers continued after {pause:.1f} s, {TIMEOUT_S} s of which were the timeout.")
     stage.figures["hang_pause_s"] = pause
-    stage.claim(Claim.at_most("A worker that hangs holds training up for", pause, TIMEOUT_S + 2 * SLACK_S, "s"))
+    stage.claim(Claim.at_most("A hanging worker pauses training for", pause, TIMEOUT_S + 2 * SLACK_S, "s"))
 
 
 def _pause(job: Job, at: float) -> float:
@@ -124,8 +126,8 @@ def _bar(recovery: dict[str, Any]) -> Bar:
 
 SCENARIO = Scenario(
     "faults",
-    "kill -9 of a worker and of the leader, and a hang: no step is lost",
-    "Three workers train. One is killed, then the coordinator that leads, then a worker hangs. At the end one process "
+    "A worker dies, the leader dies and a worker hangs, and no step is lost",
+    "Three workers train. The demo kills a worker and the leader, and makes a worker hang. At the end one process "
     "repeats the training undisturbed, to compare the weights.",
     60,
     play,

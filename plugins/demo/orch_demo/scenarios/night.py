@@ -45,7 +45,7 @@ def play(stage: Stage) -> None:
     missing = fillable_disk.why_not()
     with nullcontext() if missing else SmallDisk(folder / "disk", DISK) as small:
         if missing:
-            stage.say(f"Tonight the disk does not get full, because {missing}.")
+            stage.say(f"The demo leaves out the full disk, because {missing}.")
         night = Night(stage, samples, small)
         night.until_the_first_power_cut()
         night.until_the_second_power_cut()
@@ -111,7 +111,7 @@ class Night:
         with self._start() as job:
             if self.disk is not None:
                 self.disk.tidy()
-                self.stage.say("Somebody has tidied up the disk.")
+                self.stage.say("The disk has free space again.")
             job.until("a checkpoint", partial(job.events, EventKind.CHECKPOINT))
             self._calm(job)
             self._misfortune("NaN", "The program that prepares the samples divides by zero.", "not been finite")
@@ -126,7 +126,7 @@ class Night:
         with self._start() as job:
             job.until("a checkpoint", partial(job.events, EventKind.CHECKPOINT))
             self._calm(job)
-            self._misfortune("bug", "New samples come, with a label that the script does not know.", "IndexError")
+            self._misfortune("bug", "New samples have a label that the script does not know.", "IndexError")
             self.samples.mislabel()
             ended = job.finish()
             self.stage.say(f"The script fails, and orch run ends with exit code {ended.code}.")
@@ -139,17 +139,17 @@ class Night:
         shown = ask([*ORCH, "status"]).stdout
         here = Path.cwd()
         where = self.folder.relative_to(here) if self.folder.is_relative_to(here) else self.folder
-        self.stage.say(f"In the morning somebody types: cd {where} && orch status")
+        self.stage.say(f"To see what happened overnight, run: cd {where} && orch status")
         click.echo(f"\n{shown}")
         if self.has_page:
-            self.stage.say("orch dashboard shows the same there, with charts. What is to be typed works, too.")
+            self.stage.say("orch dashboard shows the same with charts. You can run the suggested command.")
         text, end = " ".join(shown.split()), json.loads(ask([*ORCH, "status", "--json"]).stdout)["end"]
         explained = sum(min(text.count(words), count) for words, count in self.told.items())
         saved = end["checkpoint"]["step"] if end["checkpoint"] else 0
-        self.stage.claim(Claim.equal("Misfortunes that orch status explains", explained, self.told.total()))
+        self.stage.claim(Claim.equal("Faults that orch status explains", explained, self.told.total()))
         self.stage.claim(Claim.equal("Steps that the script's failure has cost", end["step"] - saved, 0))
         self.stage.figures |= {"end": end, "status": shown}
-        about = "After a power cut the job goes on from its newest good checkpoint, so the line falls back to that."
+        about = "After a power cut the job resumes from its newest good checkpoint, so the line falls back to that."
         self.stage.chart(Lines("Steps made", about, [Series("", self.curve)], marks=self.stage.marks))
 
     @contextmanager
@@ -175,10 +175,10 @@ class Night:
 SCENARIO = Scenario(
     NAME,
     "Power cuts, a hang, a full disk, a NaN and a bug, and one command that explains them",
-    "Three workers train through a night in which nobody looks. A worker hangs, the disk is full, the power fails, "
-    "the samples are spoilt, the power fails again, and in the end the script meets a label that it does not know. "
-    "After each power cut the same command is given again, as systemd does it. In the morning orch status has to say "
-    "what happened, how far the job came, what is saved, and what to type.",
+    "Three workers train unattended, as if overnight. A worker hangs, the disk is full, the power fails, "
+    "the samples are damaged, the power fails again, and in the end the script meets a label that it does not know. "
+    "After each power cut the demo repeats the command, as systemd would. At the end, orch status must report "
+    "what happened, how far the job got, what is saved, and how to continue.",
     720,
     play,
 )

@@ -29,25 +29,25 @@ def play(stage: Stage) -> None:
         others = [name for name in HOSTS if name != alone]
         stage.say("Three workers train, one on each host.")
         time.sleep(stage.seconds(CALM_S))
-        stage.say(f"The leading coordinator is on host {alone}. That host is cut off now.")
+        stage.say(f"The leading coordinator is on host {alone}. The demo now disconnects that host.")
         cut, cut_wall = stage.mark("network cut"), time.time()
         hosts.isolate({alone})
         event = site.until("the minority notices", lambda: site.events(alone, EventKind.PARTITION))[0]
         noticed = event["at"] - cut_wall
         stage.say(f"Host {alone} says after {noticed:.1f} s: {event['text']}.")
         site.until("`orch status` says so", lambda: _has_no_quorum(site, alone))
-        stage.say(f"`orch status` there: no quorum. Nothing can be decided on host {alone}.")
+        stage.say(f"Host {alone} reports that it has no quorum: it cannot reach a majority of the coordinators.")
         view = site.until("the majority goes on", lambda: _two(site, others[0]))
-        stage.say(f"`orch status` on host {others[0]}: leader {view['leader']}, and two workers train on.")
+        stage.say(f"`orch status` on host {others[0]}: leader {view['leader']}, and two workers keep training.")
         going_on = site.steps()[-1].step
         site.until("training goes on", lambda: site.steps()[-1].step > going_on + 2)
         time.sleep(max(0.0, cut + stage.seconds(APART_S) - time.monotonic()))
         healed = stage.mark("healed")
         hosts.heal()
-        stage.say("The network is whole again.")
+        stage.say("The demo reconnects the host.")
         site.until("everybody is back", lambda: _whole(site, others[0]))
         back = time.monotonic() - healed
-        stage.say(f"All three workers train together again after {back:.1f} s. Nobody had to do anything for it.")
+        stage.say(f"All three workers train together again after {back:.1f} s. No command was needed.")
         time.sleep(stage.seconds(AFTER_S))
         summary = site.end()
     steps, diaries = site.steps(), site.diaries()
@@ -56,10 +56,10 @@ def play(stage: Stage) -> None:
     for name, entries in diaries.items():
         side = "minority" if places.get(name) == alone else "majority"
         during[side] = max(during[side], sum(cut + SETTLED_S < entry.at < healed for entry in entries))
-    stage.claim(Claim.at_most("The minority says that it has no quorum after", noticed, NOTICED_S, "s"))
-    stage.claim(Claim.equal("Steps that the minority made by itself", during["minority"], 0))
-    stage.claim(Claim.at_least("Steps that the majority made meanwhile", during["majority"], 1))
-    stage.claim(Claim.at_most("When the network is whole, everybody is back after", back, BACK_S, "s"))
+    stage.claim(Claim.at_most("The disconnected host reports the lost quorum after", noticed, NOTICED_S, "s"))
+    stage.claim(Claim.equal("Steps that the disconnected host made alone", during["minority"], 0))
+    stage.claim(Claim.at_least("Steps that the other hosts made meanwhile", during["majority"], 1))
+    stage.claim(Claim.at_most("Once the network is repaired, all workers train after", back, BACK_S, "s"))
     stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
     stage.figures |= {
         "noticed_s": noticed,
@@ -67,9 +67,9 @@ def play(stage: Stage) -> None:
         "steps_while_cut": during,
         "recoveries": summary["recoveries"],
     }
-    stage.chart_speed("While the network is cut, these are the majority's.", steps)
+    stage.chart_speed("During the partition, the chart shows the two connected hosts.", steps)
     about = "Each box is a worker, from its first step to its last."
-    stage.chart(Lanes("Who trained when", about, lives(diaries, stage.since), stage.marks))
+    stage.chart(Lanes("When each worker trained", about, lives(diaries, stage.since), stage.marks))
     stage.compare(summary)
 
 
@@ -96,9 +96,9 @@ def _has_no_quorum(site: Site, name: str) -> bool:
 
 SCENARIO = Scenario(
     "partition",
-    "A network is cut in two: one side trains on, the other says that it cannot",
-    "A job trains on three hosts, all of them on this machine. The one with the leader is cut off. Later the network "
-    "is whole again, and everybody comes back. At the end one process repeats the training, to compare the weights.",
+    "The network splits: the majority keeps training, and the minority rejoins later",
+    "A job trains on three simulated hosts on this machine. The demo disconnects the leader's host, and later "
+    "reconnects it. At the end one process repeats the training, to compare the weights.",
     70,
     play,
 )

@@ -38,7 +38,7 @@ def play(stage: Stage) -> None:
 def _meet_the_sample(stage: Stage) -> int:
     """Run the job until the guard stops it, let `orch replay` find the sample, and return the step."""
     with stage.job("poison", *ARGS, workers=WORKERS, options=CHECKPOINTS) as job:
-        stage.say(f"{WORKERS} workers train. Sample {POISONED} has a NaN in one pixel, and orch has not been told.")
+        stage.say(f"{WORKERS} workers train. Sample {POISONED} has a NaN in one pixel, which orch must find.")
         ended = job.finish(HANG_S)
         if not (reports := job.events(EventKind.NON_FINITE)):
             raise Hung(f"the guard has reported nothing\n{ended.output[-4000:]}")
@@ -56,7 +56,7 @@ def _meet_the_sample(stage: Stage) -> int:
 
 SCENARIO = Scenario(
     "poison",
-    "One sample of 48,000 has a NaN: orch finds it, and trains past it",
+    "One sample of 48,000 has a NaN: orch finds it, and skips its step",
     "Three workers train on data with one damaged sample. The guard stops the job at that step, and `orch replay` "
     "names the sample. The job is resumed and skips the step. Then one process repeats it all, and both are compared.",
     40,

@@ -20,7 +20,7 @@ SLACK_S = 1.0  # what a busy machine may add to a pause
 def play(stage: Stage) -> None:
     with stage.job("scaling", workers=SIZES[0], shards=SHARDS) as job:
         stage.greet(job, SIZES[0])
-        stage.say(f"{SIZES[0]} workers train. Every batch is cut into {SHARDS} shards, and they share these out.")
+        stage.say(f"{SIZES[0]} workers train. Each batch is split into {SHARDS} shards, which the workers share.")
         began, ended = job.wait_seconds(stage.seconds(BETWEEN_S))
         calm = longest_pause(job.steps(), began, ended)
         stage.say(f"The longest pause between two steps was {1000 * calm:.0f} ms.")
@@ -39,13 +39,13 @@ def play(stage: Stage) -> None:
             )
         summary, steps = job.end(), job.steps()
     extra = max(0.0, max(pauses) - calm)
-    stage.claim(Claim.at_most("Workers that come and go lengthen a pause between steps by", extra, SLACK_S, "s"))
+    stage.claim(Claim.at_most("Adding or removing workers lengthens a pause between steps by", extra, SLACK_S, "s"))
     stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
-    stage.claim(Claim.equal("Recoveries: a worker that leaves is no failure", len(summary["recoveries"]), 0))
+    stage.claim(Claim.equal("Removing a worker needs no recovery; recoveries", len(summary["recoveries"]), 0))
     stage.figures |= {"calm_pause_s": calm, "pauses_s": dict(zip(map(str, SIZES[1:]), pauses, strict=True))}
     about = f"How many of each batch's {SHARDS} shards a worker computes. Together they always compute all of them."
-    stage.chart(Lanes("Who computes how much", about, shares(job.seen, SHARDS, stage.since), stage.marks))
-    stage.chart_speed("It is one job, and it never restarts.", steps)
+    stage.chart(Lanes("Shards per worker", about, shares(job.seen, SHARDS, stage.since), stage.marks))
+    stage.chart_speed("The job keeps running through all changes.", steps)
     stage.compare(summary)
 
 
@@ -65,8 +65,8 @@ def _what(more: int) -> str:
 
 SCENARIO = Scenario(
     "scaling",
-    "Workers come and go while a job trains, and nobody waits",
-    "A job begins with two workers, is scaled to four, to one and to three, and trains on all the time. At the end one "
+    "Workers join and leave while the job keeps training",
+    "A job begins with two workers, is scaled to four, to one and to three, and never stops training. At the end one "
     "process repeats the training, to compare the weights.",
     60,
     play,

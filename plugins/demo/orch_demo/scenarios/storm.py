@@ -29,16 +29,16 @@ Victim = tuple[str, int]  # what it is, and its pid
 def play(stage: Stage) -> None:
     with stage.job("storm", workers=WORKERS, options=["--max-restarts", "1000"]) as job:
         stage.greet(job, WORKERS)
-        stage.say(f"{WORKERS} workers and 3 coordinators run. First the calm before the storm.")
+        stage.say(f"{WORKERS} workers and 3 coordinators run. The demo first measures their normal speed.")
         since, until = job.wait_seconds(stage.seconds(CALM_S))
         calm = speed(job.steps(), since, until)
-        stage.say(f"{calm:.0f} steps a second. From now on a process is killed every half second.")
+        stage.say(f"{calm:.0f} steps per second. From now on a process is killed every half second.")
         began = stage.mark("the storm begins")
         killed = _storm(job, began + stage.seconds(STORM_S))
         ended = stage.mark("it is over")
         goodput = speed(job.steps(), began, ended)
         stage.say(f"{killed.total()} processes were killed: {_words(killed)}.")
-        stage.say(f"Meanwhile the job made {goodput:.0f} steps a second, {goodput / calm:.0%} of those before.")
+        stage.say(f"Meanwhile the job made {goodput:.0f} steps per second, {goodput / calm:.0%} of its normal speed.")
         job.wait_full(WORKERS)
         back = time.monotonic() - ended
         stage.say(f"All {WORKERS} workers are back {back:.1f} s after the last kill.")
@@ -48,16 +48,16 @@ def play(stage: Stage) -> None:
     stage.claim(Claim.at_most("A process was killed every", every, 2 * EVERY_S, "s"))
     stage.claim(Claim.at_least("Kills that hit the leading coordinator", killed[LEADER], 1))
     stage.claim(
-        Claim.at_least("Steps per second in the storm, compared with the calm", 100 * goodput / calm, 100 * LEAST, "%")
+        Claim.at_least("Speed during the kills, relative to the normal speed", 100 * goodput / calm, 100 * LEAST, "%")
     )
     stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
     stage.figures |= {"calm_steps_per_s": calm, "storm_steps_per_s": goodput, "goodput": goodput / calm}
     stage.figures |= {"killed": dict(killed), "all_back_s": back, "longest_pause_s": pause}
     stage.figures["recoveries"] = summary["recoveries"]
-    about = "With fewer cores than workers, fewer workers are about as fast: there a storm may cost little."
+    about = "If the machine has fewer cores than workers, a missing worker costs little speed."
     stage.chart_speed(about, steps)
     about = "Each box is a worker, from its first step to its last."
-    stage.chart(Lanes("Who trained when", about, lives(job.diaries(), stage.since), stage.marks))
+    stage.chart(Lanes("When each worker trained", about, lives(job.diaries(), stage.since), stage.marks))
     stage.compare(summary)
 
 
@@ -120,7 +120,7 @@ def _words(killed: Counter[str]) -> str:
 
 SCENARIO = Scenario(
     "storm",
-    "A process is killed every half second, and the job trains on",
+    "A process is killed every half second, and the job keeps training",
     "Five workers train. Then one process is killed every half second, workers and the leading coordinator alike; only "
     "the last worker that has the state is spared. At the end one process repeats the training undisturbed, to compare "
     "the weights.",
