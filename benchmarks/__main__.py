@@ -131,6 +131,7 @@ BENCHMARKS = (
     Benchmark("dashboard_overhead", "telemetry.py", "--dashboard --workers 2 --rounds 4", None),
     Benchmark("dashboard_ingest", "dashboard_ingest.py", "", "--seconds 1"),
     Benchmark("dashboard_page", "dashboard_page.py", "", "--visits 2 --watch 5"),
+    Benchmark("insights", "insights.py", "", None),
     Benchmark("recording", "curve_recording_overhead.py", "", None),
     Benchmark("runs_page", "runs_page.py", "", None),
     Benchmark("dashboard_hour", "dashboard_hour.py", "--live 10", None),

@@ -139,6 +139,24 @@ def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
 
 
 @hookspec(firstresult=True)
+def orch_attach_exporter(resource: ProcessResource, receiver: str, token: str) -> Exporter | None:
+    """Create an exporter for a dashboard that has attached to the running job (group ``orch.telemetry``).
+
+    Called in a background thread of each agent and coordinator, once for each dashboard. The job's own exporter may be
+    running too, so this one must leave the global OpenTelemetry providers alone. It gets its data from a
+    ``telemetry.Tap``, which is internal and may change in any release.
+
+    Args:
+        resource: The identity of this process.
+        receiver: The dashboard's ``host:port``.
+        token: The job's token, from which both sides derive their TLS certificates.
+
+    Returns:
+        The exporter, or None to send nothing from this process.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: str) -> Dashboard | None:
     """Create the live web page of a job (group ``orch.dashboard``, `--dashboard-plugin NAME`).
 
@@ -304,7 +322,8 @@ def orch_make_live_panel() -> object | None:
 def orch_choose_telemetry() -> str | None:
     """Return the name of the telemetry plugin that this dashboard needs, or None (group ``orch.dashboard``).
 
-    Called when a command line with `--dashboard` is parsed. `--telemetry` overrides the result.
+    Called when a command line with `--dashboard` is parsed, and when a dashboard attaches to a running job.
+    `--telemetry` replaces the result as the job's own exporter.
     """
 
 

@@ -11,6 +11,7 @@ import functools
 import logging
 import re
 import socket
+import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
@@ -188,6 +189,13 @@ class Plugins:
     def make_exporter(self, name: str, resource: ProcessResource) -> Exporter | None:
         return cast("Exporter | None", self._call("telemetry", name, "orch_make_exporter", resource=resource))
 
+    def attach_exporter(self, name: str, resource: ProcessResource, receiver: str, token: str) -> Exporter | None:
+        """Create an exporter for a dashboard that has attached at `receiver`. Raises PluginError."""
+        created = self._call(
+            "telemetry", name, "orch_attach_exporter", resource=resource, receiver=receiver, token=token
+        )
+        return cast("Exporter | None", created)
+
     def make_dashboard(
         self, name: str, job: JobSpec, folder: Path, port: int, host: str = "127.0.0.1", url: str = ""
     ) -> Dashboard | None:
@@ -334,7 +342,9 @@ class Plugins:
             raise
         except Exception as error:
             plugin = self.find(kind, name)
-            raise PluginError(f"{plugin} failed in {hook}: {_error_text(error)}{_upgrade_advice(plugin)}") from error
+            raised = traceback.extract_tb(error.__traceback__)[-1]
+            reason = f"{_error_text(error)} ({raised.filename}:{raised.lineno})"
+            raise PluginError(f"{plugin} failed in {hook}: {reason}{_upgrade_advice(plugin)}") from error
 
     def _caller(self, hook: str, module: ModuleType) -> pluggy.HookCaller:
         others = [plugin for plugin in self._manager.get_plugins() if plugin is not module]

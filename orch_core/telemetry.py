@@ -1,8 +1,11 @@
 """The metrics, spans and events that orch records, on top of the OpenTelemetry API.
 
-Metrics and events go directly through the API. Without an SDK, which an exporter plugin installs, a call is a no-op of
-0.05 us. The core's spans are recorded only after they have ended: they are buffered here as plain values until an
+Metrics and events go directly through the API. Without an SDK, which an exporter plugin installs, a call does almost
+nothing. The core's spans are recorded only after they have ended: they are buffered here as plain values until an
 exporter collects them with :func:`drain`. Nothing is buffered before an exporter calls :func:`listen`.
+
+A :class:`Tap` receives a copy of all of that, whether or not there is an exporter. Taps feed the dashboards that attach
+to a running job.
 
 The metrics of an idle process do not change, so exporters may send them infrequently. Recording a past span or an event
 requests a prompt export; call :func:`hurry` if only a gauge has changed.
@@ -22,17 +25,19 @@ requests a prompt export; call :func:`hurry` if only a gauge has changed.
 import hashlib
 import secrets
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from opentelemetry import _logs, metrics, trace
+from opentelemetry.util.types import Attributes
 
 from orch_core import cgroups as cgroups  # for exporters
 from orch_core import telemetry_sampling
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import WorkerId
+from orch_core.tapped_meter import MetricSpec, TappedMeter
 
 sampling = telemetry_sampling  # for exporters
 
@@ -42,7 +47,17 @@ SPANS_LIMIT = 2048  # the maximum number of buffered spans
 # Histogram buckets, unless exponential ones are requested. OpenTelemetry's defaults suit milliseconds.
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0)
 
-_meter = metrics.get_meter(SCOPE)
+_taps: list["Tap"] = []  # iterate over a copy, because other threads add and remove taps
+
+
+def _copy_value(metric: MetricSpec, value: float, attributes: Attributes) -> None:
+    for tap in _taps.copy():
+        tap.on_value(metric, value, attributes)
+
+
+_meter = TappedMeter(metrics.get_meter(SCOPE), _copy_value)
+#: The metrics that a process records itself, by name. An agent records the `WorkerInstruments` for its workers.
+METRICS: Mapping[str, MetricSpec] = _meter.specs
 _tracer = trace.get_tracer(SCOPE)
 _events = _logs.get_logger(SCOPE)
 
@@ -52,7 +67,7 @@ _events = _logs.get_logger(SCOPE)
 class ViewInstruments:
     """The gauges for the number and the size of the current view, which is the list of workers that train together."""
 
-    def __init__(self, meter: metrics.Meter) -> None:
+    def __init__(self, meter: metrics.Meter | TappedMeter) -> None:
         self.number = meter.create_gauge("orch.view.number", "{view}", "The number of the current view")
         self.members = meter.create_gauge("orch.view.members", "{worker}", "Members of the current view")
         self.wanted = meter.create_gauge("orch.view.wanted", "{worker}", "Members that the view should have")
@@ -232,11 +247,14 @@ class _Outbox:
         return [self._waiting.popleft() for _ in range(len(self._waiting))]
 
 
-Source = Callable[[], list[PastSpan]]
+class Source(Protocol):
+    """A function that records the workers' metrics on a tap's `speakers` or the exporter's, and returns their spans."""
+
+    def __call__(self, speakers: "Speakers | None" = None, /) -> list[PastSpan]: ...
+
 
 _spans = _Outbox()
 _sources: list[Source] = []
-_when_listening: list[Callable[[], None]] = []
 _speakers: "Speakers | None" = None
 _steps_lost = 0
 _is_urgent = True
@@ -280,14 +298,18 @@ def past_span(
         attributes: The span's attributes. Each key gets the prefix ``orch.``.
 
     Returns:
-        The span's id, or 0 if no exporter is listening and the span was discarded.
+        The span's id, or 0 if there is neither an exporter nor a tap, and the span was discarded.
     """
-    if not _spans.is_open:
+    if not (_spans.is_open or _taps):
         return 0
     hurry()
     span_id = span_id or new_span_id()
     trace_id = trace.id if trace is not None else secrets.randbits(128) or 1
-    _spans.put(PastSpan(name, trace_id, span_id, parent, start_ns, max(start_ns, end_ns), _prefixed(attributes or {})))
+    ended = PastSpan(name, trace_id, span_id, parent, start_ns, max(start_ns, end_ns), _prefixed(attributes or {}))
+    if _spans.is_open:
+        _spans.put(ended)
+    for tap in _taps.copy():
+        tap.on_span(ended)
     return span_id
 
 
@@ -344,22 +366,25 @@ def event(kind: str, text: str, *, at_s: float, number: int | None = None, **att
         attributes["event.number"] = number
     hurry()
     severity = severity_of(kind)
-    _events.emit(
-        _logs.LogRecord(
-            timestamp=int(at_s * 1e9),
-            event_name=f"orch.{kind}",
-            severity_text=severity.name,
-            severity_number=severity,
-            body=text,
-            attributes=_prefixed(attributes),
-        )
+    record = _logs.LogRecord(
+        timestamp=int(at_s * 1e9),
+        event_name=f"orch.{kind}",
+        severity_text=severity.name,
+        severity_number=severity,
+        body=text,
+        attributes=_prefixed(attributes),
     )
+    _events.emit(record)
+    for tap in _taps.copy():
+        tap.on_event(record)
 
 
 def hurry() -> None:
     """Request a prompt export of this process's metrics, so that users see a changed gauge within a second."""
     global _is_urgent
     _is_urgent = True
+    for tap in _taps.copy():
+        tap.on_hurry()
 
 
 # ---- for exporters ---------------------------------------------------------------------------------------------------
@@ -397,15 +422,6 @@ def listen(speakers: Speakers) -> None:
     global _speakers
     _speakers = speakers
     _spans.is_open = True
-    for callback in _when_listening:
-        callback()
-
-
-def when_listening(callback: Callable[[], None]) -> None:
-    """Run `callback` when this process's telemetry exporter starts, or immediately if it has already started."""
-    _when_listening.append(callback)
-    if _spans.is_open:
-        callback()
 
 
 def has_exporter() -> bool:
@@ -420,7 +436,7 @@ def speakers() -> Speakers:
 
 
 def add_source(source: Source) -> None:
-    """Register a callback that records metrics and returns spans. The exporter's thread runs it before each export."""
+    """Register a callback that records the workers' metrics and returns their spans before each export."""
     _sources.append(source)
 
 
@@ -445,3 +461,38 @@ def count_dropped_steps(count: int) -> None:
 def lost() -> dict[str, int]:
     """Return the total numbers of "spans" and "steps" that were dropped because a buffer was full."""
     return {"spans": _spans.lost, "steps": _steps_lost}
+
+
+# ---- for taps --------------------------------------------------------------------------------------------------------
+
+
+class Tap(Protocol):
+    """A further receiver of this process's telemetry. Any thread may call its methods, so they must not block."""
+
+    def on_value(self, metric: MetricSpec, value: float, attributes: Attributes) -> None:
+        """Receive a value of one of the `METRICS`."""
+
+    def on_span(self, span: PastSpan) -> None:
+        """Receive a span from :func:`past_span`."""
+
+    def on_event(self, record: _logs.LogRecord) -> None:
+        """Receive a log record from :func:`event`."""
+
+    def on_hurry(self) -> None:
+        """Receive a request from :func:`hurry`."""
+
+
+def add_tap(tap: Tap) -> None:
+    """Pass all telemetry that this process records from now on to `tap`, too."""
+    _taps.append(tap)
+
+
+def remove_tap(tap: Tap) -> None:
+    """Stop passing telemetry to `tap`. Idempotent."""
+    if tap in _taps:
+        _taps.remove(tap)
+
+
+def drain_workers(speakers: Speakers) -> list[PastSpan]:
+    """Record the new metrics of this agent's workers on a tap's `speakers`, and return the workers' new spans."""
+    return [span for source in _sources for span in source(speakers)]

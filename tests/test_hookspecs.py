@@ -43,6 +43,7 @@ def test_the_loader_knows_every_hook() -> None:
         *FACTORIES.values(),
         *OTHER_FACTORIES.values(),
         "orch_add_options",
+        "orch_attach_exporter",
         "orch_autosave",
         "orch_check_alerts",
         "orch_choose_telemetry",

@@ -12,6 +12,7 @@ from opentelemetry.metrics import NoOpMeter
 
 from orch_core import telemetry
 from orch_core.contracts.event_kinds import EventKind
+from orch_core.tapped_meter import TappedInstrument
 from orch_runtime.worker import journal
 
 TREE = Path(__file__).parents[1]
@@ -154,7 +155,7 @@ def test_all_declared_telemetry_is_recorded_somewhere() -> None:
     """A metric that is declared but never recorded would show as an empty chart."""
     sources = [*TREE.glob("plugins/runtime/orch_*/**/*.py"), *TREE.glob("plugins/torchrun/orch_*/**/*.py")]
     code = "".join(path.read_text() for path in sources)
-    instruments = {name for name, value in vars(telemetry).items() if name.isupper() and hasattr(value, "_name")}
+    instruments = {name for name, value in vars(telemetry).items() if isinstance(value, TappedInstrument)}
     assert "RAFT_TERM" in instruments
     assert {name for name in instruments | set(constants()) if f"telemetry.{name}" not in code} == set()
     of_workers = vars(telemetry.WorkerInstruments(NoOpMeter("test")))

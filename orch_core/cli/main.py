@@ -54,6 +54,8 @@ class LazyGroup(click.Group):
 
             return make_command(_PluginCommands)
         registry = plugins.installed()
+        if cmd_name in self.commands and not registry.has("command", name):
+            return self.commands[cmd_name]
         if "." not in cmd_name:
             registry.require([("command", name)], extras.USED_BY_COMMAND.get(name, ()))
         elif cmd_name.endswith(".py") and not self.prefix and not ctx.resilient_parsing:
@@ -110,6 +112,13 @@ def orch() -> None:
 
     Example: orch run --workers 3 train.py
     """
+
+
+@orch.command("help", hidden=True)
+@click.argument("words", metavar="[COMMAND]", nargs=-1)
+def _help(words: tuple[str, ...]) -> int:
+    """Show the help of orch, or of a command."""
+    return _run([*words, "--help"])
 
 
 def main(argv: Sequence[str] | None = None) -> None:

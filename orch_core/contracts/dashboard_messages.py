@@ -1,4 +1,4 @@
-"""The messages with which agents and the leader decide which host of a multi-host job runs the dashboard.
+"""The messages with which a dashboard attaches to a job, and a multi-host job chooses its dashboard's host.
 
 The alert settings can contain secrets, such as a webhook's URL. They are replicated with the cluster state, but are
 never printed, and are not sent to workers.
@@ -27,3 +27,11 @@ class DashboardPlacement:
     agent: AgentId | None  # None if no agent can run the dashboard
     receiver: str = ""  # "" until the dashboard has started
     alert_settings: str = field(default="", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """A dashboard's request for the telemetry of a running job."""
+
+    plugin: str  # the telemetry plugin that sends it
+    receiver: str  # `Dashboard.receiver_to_attach()`

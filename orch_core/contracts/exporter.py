@@ -7,6 +7,9 @@ from dataclasses import dataclass
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 
+#: The resource attribute that marks the telemetry which a job sends because a dashboard has attached to it.
+ATTACHED = "telemetry.attached"
+
 
 @dataclass(frozen=True, slots=True)
 class ProcessResource:
@@ -102,6 +105,15 @@ class Dashboard(ABC):
         (:mod:`orch_core.network.certificate_authority`). An ``http`` endpoint requires the job's token as
         ``authorization: Bearer``, which exposes the token, so orch prints a warning. If the job's coordinators move,
         senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
+        """
+        return ""
+
+    def receiver_to_attach(self) -> str:
+        """Return the ``HOST:PORT`` at which a running job may begin to send telemetry, or "" if there is none.
+
+        The receiver serves OTLP over gRPC with the job's certificates, at the address from :meth:`receive_at`. The data
+        has the resource attribute ``telemetry.attached``. If the job's own exporter also sends to this dashboard, the
+        dashboard must ignore one of the two copies.
         """
         return ""
 

@@ -22,19 +22,21 @@ UNHEARD = "unheard"  # like NEWEST, but limited to this run's checkpoints, inclu
 
 
 def read_interval(text: str) -> tuple[int, float]:
-    """Parse a checkpoint interval such as "500" or "60s" into (steps, seconds), one of which is 0.
+    """Parse a checkpoint interval such as "500", "60s" or "5min" into (steps, seconds), one of which is 0.
 
     Raises:
         ValueError: The text is not a positive interval. The message is a hint to append to an error.
     """
-    number, by_time = text.removesuffix("s"), text.endswith("s")
+    unit_s = {"s": 1, "m": 60, "min": 60, "h": 3600}
+    unit = next(filter(text.endswith, unit_s), "")
+    number = text.removesuffix(unit)
     try:
-        found = float(number) if by_time else int(number)
+        found = float(number) * unit_s[unit] if unit else int(number)
     except ValueError:
         found = 0
     if not 0 < found < math.inf:
-        raise ValueError("give a number of steps, such as 500, or of seconds, such as 60s")
-    return (0, found) if by_time else (int(found), 0.0)
+        raise ValueError("give a number of steps, such as 500, or of seconds, such as 60s; 5min and 1h work too")
+    return (0, found) if unit else (int(found), 0.0)
 
 
 class JobStatus(StrEnum):
@@ -299,6 +301,7 @@ class JobFile:
     revision: int = 0  # if the coordinators move: that of the cluster state from which `coordinators` are taken
     credentials: tuple[str, ...] = ()  # as secret as the token; see `certificate_authority.adopt`
     observers: str = field(default="", repr=False)  # their names and secret options as JSON; "" if there are none
+    is_short_form: bool = False  # `orch coordinator` has chosen the addresses, so all workers run in this folder
 
     @property
     def tls_token(self) -> str:

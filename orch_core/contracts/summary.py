@@ -7,6 +7,7 @@ from typing import Literal
 from orch_core.contracts.cluster_state import Failure, Recovery
 from orch_core.contracts.code_update import UpdateReport
 from orch_core.contracts.ids import GlobalStep, JobName, ViewNumber, WorkerId
+from orch_core.contracts.insight import Insight
 from orch_core.contracts.job import JobStatus
 
 
@@ -77,6 +78,7 @@ class Summary:
         skipped_steps: The skipped steps, such as "7,248-300". None if training did not reach an orderly end.
         repeat_with: The options of `orch run` that reproduce the weights, or "" if they are not known.
         final_checkpoint: The path or URL of this run's checkpoint of its last step, or "" if none is known.
+        insights: The largest costs in the last minutes of training, with advice. Empty if the job was too short.
     """
 
     job: JobName
@@ -117,3 +119,4 @@ class Summary:
     repeat_with: str = ""
     warnings: tuple[str, ...] = ()
     final_checkpoint: str = ""
+    insights: tuple[Insight, ...] = ()

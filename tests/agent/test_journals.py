@@ -1,5 +1,6 @@
 """Tests that the agent exports each worker's steps under that worker's identity, up to the moment of its death."""
 
+import os
 from collections import defaultdict
 from time import perf_counter_ns
 
@@ -13,6 +14,7 @@ from orch_core.telemetry import Sender
 from orch_runtime.agent.report.journals import Journals
 from orch_runtime.local.shared_memory import attach
 from orch_runtime.local.step_journal import BACKWARD, BEGIN, DATA, FORWARD, SIZE, SYNC, WAIT, Journal
+from orch_runtime.local.telemetry_ring import SHARED_BYTES, SLOTS, RingWriter
 
 MS = 1_000_000
 W0, W1 = WorkerId("w0.1"), WorkerId("w1.1")
@@ -212,14 +214,51 @@ def test_the_last_step_reaches_to_the_death_in_the_phase_that_was_open(journals)
 def test_the_memory_of_the_dead_and_of_who_never_began_is_given_back(journals):
     start(journals, W0)
     journals.open(W1)
-    kept = [journal.shared.memory for journal in journals._journals.values()]
+    kept = [journal.memory for journal in journals._running.values()]
     journals.ended(W0)
     journals.ended(W1)
     assert journals.drain() == []
     assert [memory.closed for memory in kept] == [True, True]
-    assert journals._journals == {}
+    assert journals._running == {}
 
 
-def test_nobody_shares_anything_without_an_exporter() -> None:
+def test_without_any_receiver_a_journal_is_freed_when_its_worker_ends() -> None:
     assert not telemetry.has_exporter()
-    assert Journals("digits", 1.5).open(W0) is None
+    journals = Journals("digits", 1.5)
+    path = journals.open(W0)
+    assert os.path.exists(path)
+    journals.ended(W0)
+    assert not os.path.exists(path)
+
+
+def test_a_tap_gets_the_steps_since_it_began_and_takes_none_from_the_exporter(journals) -> None:
+    def steps(spans):
+        return [span.attributes["orch.step"] for span in spans if span.name == "step"]
+
+    ring = start(journals, W0)
+    tap = Speakers()
+    write(ring, 1)
+    assert journals.drain(tap) == []
+    write(ring, 2, begins=200 * MS)
+    write(start(journals, W1), 2, begins=200 * MS, leads=False)
+    journals.close()
+    assert steps(journals.drain(tap)) == [2, 2]
+    assert steps(journals.drain()) == [1, 2, 2]
+    assert ["orch.train.loss" in tap.told(worker)[0] for worker in (W0, W1)] == [True, False]
+
+
+def test_a_tap_gets_a_workers_earlier_spans_but_only_its_new_failures(journals) -> None:
+    writer = RingWriter(attach(journals.open(W0), SHARED_BYTES))
+    journals.began(W0, PIDS[W0])
+    failures = telemetry.METRICS["orch.checkpoint.failures"]
+    for number in range(3 * SLOTS):
+        writer.on_span(telemetry.PastSpan("recovery", 2**127, number, 0, 10, 20, {"orch.view": 2}))
+    writer.on_value(failures, 1, {"orch.reason": "late"})
+    tap = Speakers()
+    spans = journals.drain(tap)
+    assert [span.span_id for span in spans] == [*range(2 * SLOTS + 1, 3 * SLOTS)]
+    assert {(span.trace_id, span.sender.worker) for span in spans} == {(2**127, W0)}
+    writer.on_value(failures, 1, {"orch.reason": "store"})
+    assert journals.drain(tap) == []
+    assert tap.told(W0)[0] == {"orch.checkpoint.failures store": 1}
+    assert journals.drain() == []  # the worker's own exporter sends these

@@ -6,7 +6,7 @@ which `codec.from_json` decodes, or has a type with just the keys that the runti
 """
 
 from collections.abc import Mapping
-from typing import Literal, NotRequired, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from orch_core.contracts.ids import WorkerId
 
@@ -24,6 +24,7 @@ class WorkerRow(TypedDict):
     pass_ms: float
     owned_bytes: NotRequired[int]
     other_pids: NotRequired[list[int]]
+    profile: NotRequired[dict[str, float] | None]  # a `StepProfile`
     phases_ms: NotRequired[dict[str, float]]
 
 
@@ -201,6 +202,7 @@ class StatusJson(StateFields, ProgressFields, ReaderFields):
     by: str | None  # the coordinator that has answered
     checkpoint: NotRequired[NewestCheckpoint | None]
     total_steps: NotRequired[int | None]
+    insights: NotRequired[list[dict[str, Any]]]  # each is an `Insight`; the largest cost comes first
     remaining_s: NotRequired[float | None]
     leader: str | None
     term: int

@@ -58,6 +58,9 @@ FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.5, 5.0  # initial and maximum backoff after a
 BREAK_OFF_S = 0.1  # part of the close timeout that is reserved for aborting an export in progress
 DROPPED = "orch.telemetry.dropped"
 UNREACHABLE = "event=telemetry-unreachable"
+#: Gauges have no temporality on the wire, but DELTA makes the SDK forget a value once it is collected. So a gauge that
+#: is no longer set, such as a dead worker's heartbeat age, is not repeated forever.
+TRANSIENT_GAUGES: dict[type, AggregationTemporality] = {Gauge: AggregationTemporality.DELTA}
 
 T = TypeVar("T")
 
@@ -156,7 +159,7 @@ class ExportLoop:
             self._reader = _reader(self.receivers.metrics)
             meters = MeterProvider([self._reader], resource, shutdown_on_exit=False)
             metrics.set_meter_provider(meters)
-            self._measure(meters, role)
+            observe_process(meters.get_meter(telemetry.SCOPE), role, self._count_dropped)
         if self.receivers.traces is not None:
             tracers = TracerProvider(resource=resource, id_generator=SecretIds(), shutdown_on_exit=False)
             tracers.add_span_processor(_SpansTo(self._spans))
@@ -166,15 +169,6 @@ class ExportLoop:
             loggers = LoggerProvider(resource, shutdown_on_exit=False)
             loggers.add_log_record_processor(_EventsTo(self._events))
             _logs.set_logger_provider(loggers)
-
-    def _measure(self, meters: MeterProvider, role: str) -> None:
-        meter = meters.get_meter(telemetry.SCOPE)
-        meter.create_observable_counter(DROPPED, [self._dropped], "{item}", "What was lost on its way to a receiver")
-        if role != "worker":
-            system_metrics.observe_process(meter)
-        if role == "agent":
-            system_metrics.observe_host(meter)
-            gpu_metrics.observe_gpus(meter)
 
     def due_in(self) -> float:
         """Return the seconds until the next export is due."""
@@ -282,21 +276,30 @@ class ExportLoop:
             level = logging.WARNING if self._warns else logging.INFO
             logger.log(level, "%s goes-on=without why=%r", what, self._errors.message)
 
-    def _dropped(self, _: CallbackOptions) -> Iterable[Observation]:
+    def _count_dropped(self) -> dict[str, int]:
         lost = telemetry.lost()
-        counts = {"span": self._spans.dropped + lost["spans"], "step": lost["steps"], "event": self._events.dropped}
-        for kind, count in counts.items():
+        return {"span": self._spans.dropped + lost["spans"], "step": lost["steps"], "event": self._events.dropped}
+
+
+def observe_process(meter: metrics.Meter, role: str, count_dropped: Callable[[], dict[str, int]]) -> None:
+    """Register the metrics that a process with this role measures at each export, including its dropped items."""
+
+    def dropped(_: CallbackOptions) -> Iterable[Observation]:
+        for kind, count in count_dropped().items():
             if count or not sampling.is_large():
                 yield Observation(count, {"orch.kind": kind})
 
+    meter.create_observable_counter(DROPPED, [dropped], "{item}", "What was lost on its way to a receiver")
+    if role != "worker":
+        system_metrics.observe_process(meter)
+    if role == "agent":
+        system_metrics.observe_host(meter)
+        gpu_metrics.observe_gpus(meter)
+
 
 def _reader(exporter: MetricExporter) -> InMemoryMetricReader:
-    """Create a metric reader with the exporter's preferred temporality and aggregation, as the SDK's own reader does.
-
-    Gauges are the exception. They have no temporality on the wire, but DELTA makes the SDK forget a value once it is
-    collected. So a gauge that is no longer set, such as a dead worker's heartbeat age, is not repeated forever.
-    """
-    temporality = {**(exporter._preferred_temporality or {}), Gauge: AggregationTemporality.DELTA}
+    """Create a metric reader with the exporter's preferred temporality and aggregation, except for gauges."""
+    temporality = {**(exporter._preferred_temporality or {}), **TRANSIENT_GAUGES}
     return InMemoryMetricReader(temporality, exporter._preferred_aggregation)
 
 

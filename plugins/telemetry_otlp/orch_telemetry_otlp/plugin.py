@@ -19,3 +19,15 @@ def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
     from orch_telemetry_otlp.exporter import OtlpExporter
 
     return OtlpExporter(resource, settings)
+
+
+@hookimpl
+def orch_attach_exporter(resource: ProcessResource, receiver: str, token: str) -> Exporter | None:
+    """Create the exporter for an attached dashboard, or return None if ``OTEL_SDK_DISABLED`` forbids all telemetry."""
+    from orch_telemetry_otlp.settings import is_disabled
+
+    if is_disabled():
+        return None
+    from orch_telemetry_otlp.attached_exporter import AttachedExporter
+
+    return AttachedExporter(resource, receiver, token)

@@ -81,9 +81,14 @@ def forget_empty(environment: MutableMapping[str, str] = os.environ) -> None:
         del environment[name]
 
 
+def is_disabled(environment: Mapping[str, str] = os.environ) -> bool:
+    """Return whether the user has switched the OpenTelemetry SDK off."""
+    return environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
+
+
 def read_settings(environment: Mapping[str, str] = os.environ) -> Settings | None:
     """Parse the ``OTEL_*`` variables. Return None if all export is disabled; raise ConfigurationError if invalid."""
-    if environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
+    if is_disabled(environment):
         return None
     wanted = [signal for signal in SIGNALS if _is_wanted(environment, signal)]
     if not wanted:

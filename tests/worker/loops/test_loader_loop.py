@@ -372,6 +372,21 @@ def test_a_step_without_a_backward_pass_before_it_is_refused(alone, way):
                     loss.backward()
 
 
+def test_a_forgotten_dataloader_is_reported_after_one_epoch_and_refused_after_two(alone, capsys):
+    run = alone(shards=2)
+    model, optimizer, _ = made()
+    run.prepare(model, optimizer)
+    reported = []
+    with pytest.raises(LoopError, match="epoch 1 has trained without orch"):
+        for _ in run.epochs(30):
+            reported.append("run.loader" in capsys.readouterr().err)
+            for x, y in torch.utils.data.DataLoader(data(), batch_size=BATCH):
+                optimizer.zero_grad()
+                F.mse_loss(model(x), y).backward()
+                optimizer.step()
+    assert reported == [False, True]
+
+
 def test_an_evaluation_that_keeps_gradients_is_answered_with_no_grad(alone):
     run = alone(shards=2)
     model, optimizer, _ = made()

@@ -53,10 +53,12 @@ from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local import network_interfaces, setup_files, slurm_allocation, user_signals
+from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.messages.status import Offer, Progress
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol import step_costs
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
 from orch_runtime.protocol.job_summary import exit_code, reported_checkpoint, summarize
@@ -161,6 +163,7 @@ class Agent:
             )
         self._leader_connection = LeaderConnection(self._reporter, leaders, part.cluster_state)
         self._stack_sender = StackSender(job, part.host or socket.gethostname())
+        self._dashboards = AttachedDashboards(job, part.agent or "agent", "agent")
         self._curves = CurveKeeper(run_folder(folder.path, job.started_at))
         self._workers: LocalWorkers
         if part.has_workers and not uses_protocol:
@@ -202,6 +205,7 @@ class Agent:
         self._reported_deaths: set[WorkerId] = set()
         self._wakeup = asyncio.Event()
         self._wanted = job.spec.workers
+        self._profiled: Progress | None = None  # the newest progress with the profiles of all workers, for the summary
         self._refreshed_at = float("-inf")
 
     async def run(self) -> Outcome | None:
@@ -281,7 +285,11 @@ class Agent:
                 self.in_background(scaled_workers.write, self._folder.path, self._wanted)
         if progress is not None:
             self._warnings.hear(progress.warning)
-            self._event_reporter.measure(self._leader_connection.cluster_state, progress)
+            self._dashboards.renew(progress.dashboards, time.monotonic())
+            state = self._leader_connection.cluster_state
+            if state is not None and not state.is_ending and step_costs.is_measured(progress):
+                self._profiled = progress
+            self._event_reporter.measure(state, progress)
             if progress.stack_requests and (line := self._leader_connection.line) is not None:
                 self._stack_sender.answer(progress.stack_requests, line.leader, self._workers.processes)
         self.changed()
@@ -477,6 +485,7 @@ class Agent:
         self._pump.close()
         self._curves.close()
         self._event_reporter.close()
+        self._dashboards.close()
 
     def _tidy_outputs(self) -> None:
         """Put back the files that an unfinished set-up has set aside, and remove the links of a job that has ended."""
@@ -510,8 +519,9 @@ class Agent:
             left=closing.leaves and closing.is_asked and job_continues,
         )
         reported = reported_checkpoint(cluster_state, summary.steps, str(self._folder.path.parent))
+        insights = () if cluster_state is None else tuple(step_costs.insights(cluster_state, self._profiled))
         return Outcome(
-            replace(summary, final_checkpoint=reported),
+            replace(summary, final_checkpoint=reported, insights=insights),
             summary.failure,
             exit_code(status, failure),
             has_failed_to_save=cluster_state is not None and has_failed_last(cluster_state),

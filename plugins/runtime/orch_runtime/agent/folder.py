@@ -7,6 +7,7 @@ recognized without trusting a PID.
 
 import contextlib
 import fcntl
+import glob
 import json
 import os
 import random
@@ -276,6 +277,12 @@ def is_living(path: Path) -> bool:
     return False
 
 
+def await_release(path: Path) -> None:
+    """Wait until no agent holds the folder's lock. Raises OSError if no agent has ever claimed the folder."""
+    with (path / LOCK).open("r+b") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+
+
 def is_unfinished(path: Path) -> bool:
     """Return whether the folder holds a job that `orch run --on` has submitted, and that has no summary yet.
 
@@ -365,7 +372,7 @@ def find(root: Path, name: str | None, *, living: bool = True) -> Path:
         parts = _agents_first([path for path in newest_first(root) if path.name.startswith(f"{name}@")])
         if not parts:
             raise ConfigurationError(f"there is no job called {name!r} in {root}{_others(root)}")
-        return next((path for path in parts if is_living(path)), parts[0])
+        return next(filter(is_living, parts), None) or _last_to_end(parts)
     found = _running(root) if living else newest_first(root)
     if not found:
         what = "no job is running" if living else "there is no job"
@@ -385,6 +392,41 @@ def living(root: Path) -> list[Path]:
     for path in _agents_first(newest):
         found.setdefault(job_of(path), path)
     return sorted(found.values(), key=newest.index)
+
+
+def living_agents(root: Path, job: str) -> list[Path]:
+    """Return the folders of the `orch agent` and `orch worker` commands that are running for a job."""
+    return [path for path in agent_folders(root, job) if is_living(path)]
+
+
+def agent_folders(root: Path, job: str) -> list[Path]:
+    """Return the folders of all agents that have joined a job, in any of its runs."""
+    return sorted(filter(_has_logs, root.glob(f"{glob.escape(job)}@*")))
+
+
+def refuse_several(names: Sequence[str]) -> None:
+    """Raise ConfigurationError, which asks for `--job`, if a command could mean several running jobs."""
+    if len(names) > 1:
+        raise ConfigurationError(
+            f"{len(names)} jobs are running: say which one you mean, with --job {' or '.join(names)}"
+        )
+
+
+def _last_to_end(parts: Sequence[Path]) -> Path:
+    """Return a folder of the run of `parts[0]` whose agent has seen that run's end, or else `parts[0]`.
+
+    An agent that was killed or has left knows nothing about the result.
+    """
+
+    def read(file: Path, field: str) -> object:
+        return json.loads(file.read_bytes()).get(field)
+
+    for path in parts:
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            is_same_run = read(path / DESCRIPTION, "started_at") == read(parts[0] / DESCRIPTION, "started_at")
+            if is_same_run and not read(path / SUMMARY, "left"):
+                return path
+    return parts[0]
 
 
 def _running(root: Path) -> Sequence[Path]:

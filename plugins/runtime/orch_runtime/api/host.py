@@ -25,6 +25,7 @@ from orch_runtime.local.step_journal import BACKWARD, BEGIN, FORWARD, OPTIMIZER,
 from orch_runtime.local.step_journal import SIZE as JOURNAL_SIZE
 from orch_runtime.local.syscalls import checked as checked_syscall
 from orch_runtime.local.syscalls import pidfd_open, pidfd_send_signal
+from orch_runtime.local.telemetry_ring import share_with_agent
 from orch_runtime.local.temporary_places import may_vanish
 
 earlier_exports.offer(globals())

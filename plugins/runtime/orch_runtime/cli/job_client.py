@@ -39,10 +39,8 @@ def running(job: str | None) -> Path:
     Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running. Raises
     OnOtherHost if the job cannot be reached from here.
     """
-    if job is None and len(names := [folder.job_of(path) for path in folder.living(folder.home())]) > 1:
-        raise ConfigurationError(
-            f"{len(names)} jobs are running: say which one you mean, with --job {' or '.join(names)}"
-        )
+    if job is None:
+        folder.refuse_several([folder.job_of(path) for path in folder.living(folder.home())])
     path = folder.find(folder.home(), job)
     if not folder.is_living(path) and not folder.is_unfinished(path):
         raise ConfigurationError(f"job {path.name} is not running")

@@ -130,6 +130,7 @@ def _with_summary(status: StatusJson, summary: Mapping[str, Any]) -> StatusJson:
         "means": summary.get("final") or {},
         "evaluated": summary.get("evaluated") or {},
         "evaluated_at": summary.get("evaluated_at"),
+        "insights": summary.get("insights") or [],
         "summary": summary,
     }
 

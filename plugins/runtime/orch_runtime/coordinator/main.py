@@ -13,7 +13,7 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,6 +34,7 @@ from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
+from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.priority import raise_priority, use_all_cores
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.mode_traits import traits_of
@@ -46,10 +47,12 @@ from orch_runtime.rpc.v1 import control_pb2_grpc
 PARENT_CHECK_S = 0.25
 LINGER_S = 5.0
 CODE_LOOK_S = 1.0
+SHOW_S = 1.0
 GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
 
 T = TypeVar("T")
+Viewer = Callable[[ClusterState | None], None]
 
 logger = logging.getLogger(__name__)
 
@@ -77,20 +80,24 @@ def main(argv: Sequence[str] | None = None) -> int:
     return 0
 
 
-async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
+async def run_replica(
+    job: JobFile, me: CoordinatorId, folder: Path, viewer: Viewer | None = None
+) -> ClusterState | None:
     """Run a replica like :func:`serve`, but raise a failed task's own exception instead of an ExceptionGroup."""
     try:
-        return await serve(job, me, folder)
+        return await serve(job, me, folder, viewer)
     except BaseExceptionGroup as group:
         raise _first(group) from group
 
 
-async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
+async def serve(job: JobFile, me: CoordinatorId, folder: Path, viewer: Viewer | None = None) -> ClusterState | None:
     """Run one replica until it is asked to stop, and return the newest committed cluster state that it knows.
 
     The replica stops on SIGTERM or SIGINT, or when the agent that started it is gone. Without an agent, it stops
     shortly after the job has ended. A replica that can move ignores SIGTERM, which Slurm or a shutdown sends to all
     processes of a host: it must keep voting until the leader has removed it.
+
+    `viewer` is called with the newest cluster state from time to time, in another thread.
     """
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -103,6 +110,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
     _private(folder)
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(plugins.exporting_if_possible(job.spec, me, "coordinator"))
+        dashboards = stack.enter_context(contextlib.closing(AttachedDashboards(job, me, "coordinator")))
         listener = stack.enter_context(links.reserve(_listening(row.peer_address)))
         consensus = plugins.installed().make_consensus(job.spec.consensus, _replica(job, me, folder, listener))
         if job.tls_token and leaves_host(row.peer_address) and not consensus.encrypts:
@@ -136,6 +144,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             tasks = [
                 group.create_task(leader.run(), name="leader"),
                 group.create_task(service.follow(), name="follow"),
+                group.create_task(service.serve_dashboards(dashboards), name="dashboards"),
                 group.create_task(elections.watch(), name="elections"),
             ]
             if job.agent_pid:
@@ -144,6 +153,8 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
                 tasks.append(group.create_task(_watch_end(service, stop), name="watch-end"))
                 tasks.append(group.create_task(_check_others(job, me), name="check-others"))
                 tasks.append(group.create_task(_keep_code(service, job, folder.parent), name="keep-code"))
+            if viewer is not None:
+                tasks.append(group.create_task(_show_states(service, viewer), name="show-states"))
             await stop.wait()
             logger.info("event=ending")
             for task in tasks:
@@ -209,6 +220,12 @@ async def _watch_end(service: Service, stop: asyncio.Event) -> None:
         await asyncio.sleep(PARENT_CHECK_S)
     await asyncio.sleep(LINGER_S)
     stop.set()
+
+
+async def _show_states(service: Service, viewer: Viewer) -> None:
+    while True:
+        await asyncio.sleep(SHOW_S)
+        await asyncio.to_thread(viewer, service.cluster_state)  # a blocked terminal must not stop consensus
 
 
 async def _check_others(job: JobFile, me: CoordinatorId) -> None:

@@ -19,6 +19,7 @@ from enum import Enum, auto
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.dashboard_messages import Attachment
 from orch_core.contracts.ids import Term
 from orch_runtime.coordinator.turnstile import Turnstile
 from orch_runtime.messages.status import Progress
@@ -61,6 +62,7 @@ class Publisher:
         self.progress: Progress | None = None
         self.turnstile = Turnstile()
         self.stack_requests: tuple[str, ...] = ()  # sent to the agents with the progress
+        self.dashboards: tuple[Attachment, ...] = ()  # likewise
         self._state_bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
         self._progress_bytes: dict[Audience, bytes] = {}
         self._state_numbers = dict.fromkeys(Audience, 0)  # count the cluster states that open streams must send
@@ -118,7 +120,7 @@ class Publisher:
         state, short = self.cluster_state, audience is Audience.WORKER
         assert state is not None
         if has_progress and self.progress is not None and audience not in self._progress_bytes:
-            progress = replace(self.progress, stack_requests=self.stack_requests)
+            progress = replace(self.progress, stack_requests=self.stack_requests, dashboards=self.dashboards)
             if short:
                 progress = Progress(progress.step)
             elif audience is Audience.HOST and state.is_large:

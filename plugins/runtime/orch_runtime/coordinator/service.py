@@ -18,6 +18,7 @@ import grpc.aio
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import Committed, Consensus
+from orch_core.contracts.dashboard_messages import Attachment
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost, MalformedMessage
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobFile
@@ -26,6 +27,7 @@ from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.stack_relay import StackRelay
 from orch_runtime.coordinator.status_document import coordinators, status_json
+from orch_runtime.local.attached_dashboards import DASHBOARDS_LIMIT, AttachedDashboards
 from orch_runtime.messages.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import receive_code, send_requested
@@ -37,6 +39,7 @@ ARGS_LIMIT = 64 * 1024  # bytes
 MISFITS_LIMIT = 16
 ELECTION_S = 0.2  # a request during an election is answered when that is over, or after this time
 ELECTION_LOOK_S = 0.004
+LEASES_LOOK_S = 2.0
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +58,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         self._board = board
         self._leader = leader
         self._stacks = StackRelay(board)
+        self._dashboards: AttachedDashboards | None = None  # while `serve_dashboards` runs
         self._newest: Committed | None = None
         self._read_newest: ClusterState | None = None  # `_newest`, decoded on demand
         self._link_mode = link_mode
@@ -64,6 +68,14 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         """Track the newest committed cluster state, to answer status requests while this replica is not the leader."""
         async for committed in self._consensus.watch():
             self._newest, self._read_newest = committed, None
+
+    async def serve_dashboards(self, dashboards: AttachedDashboards) -> None:
+        """Let dashboards attach, and end their leases when they expire, until cancelled."""
+        self._dashboards = dashboards
+        while True:
+            dashboards.renew((), time.monotonic())
+            self._board.dashboards = dashboards.current
+            await asyncio.sleep(LEASES_LOOK_S)
 
     async def Report(self, requests: AsyncIterator[pb.StatusUp], context: Context) -> None:  # noqa: N802
         """Receive a client's statuses and stream updates back while this replica leads, then redirect the client."""
@@ -137,6 +149,17 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         await self._authenticate(context)
         self._stacks.deliver(answer.request, answer.stacks)
         return pb.SendStacksReply()
+
+    async def AttachDashboard(self, request: pb.AttachRequest, context: Context) -> pb.AttachReply:  # noqa: N802
+        await self._authenticate(context)
+        if self._dashboards is not None:
+            attachment = Attachment(request.plugin, request.receiver)
+            self._dashboards.renew([attachment], time.monotonic())
+            self._board.dashboards = self._dashboards.current
+            if attachment not in self._board.dashboards:
+                message = f"the job already feeds {DASHBOARDS_LIMIT} dashboards: end one, and this one takes its place"
+                await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, message)
+        return pb.AttachReply()
 
     async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
         try:

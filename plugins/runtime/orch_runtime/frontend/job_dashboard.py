@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import click
+
 from orch_core import plugins
 from orch_runtime.frontend.options.shared import DashboardOptions
 
@@ -39,7 +41,8 @@ def show_dashboard(
     """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
 
     Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send
-    their telemetry to the dashboard. `host` is the address at which other hosts reach this one, if it is known.
+    their telemetry to the dashboard. If any telemetry goes elsewhere, the dashboard also attaches to the job. `host` is
+    the address at which other hosts reach this one, if it is known.
     """
     if options.dashboard_port is None:
         yield DashboardInfo()
@@ -49,20 +52,29 @@ def show_dashboard(
     if dashboard is None:
         yield DashboardInfo()
         return
-    try:
-        if host:
-            dashboard.receive_at(host)
+    from orch_runtime.frontend.dashboard_attachment import attached, receiving_host
+
+    plugin = job.spec.dashboard_plugin
+    configured = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
+    attaches = bool(configured) or job.spec.telemetry != plugins.installed().choose_telemetry(plugin)
+    with contextlib.closing(dashboard), contextlib.ExitStack() as stack:
+        if host or attaches:
+            dashboard.receive_at(host or receiving_host(job))
         words = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
-        configured = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
-        words += [
-            f"telemetry is sent to {to} because {name} is set; unset it to see this job in the dashboard"
-            for name, to in configured.items()
-        ]
-        if ENDPOINT not in configured and (receiver := dashboard.receiver()):
+        if attaches:
+            stack.enter_context(attached(dashboard, plugin, folder.path, _warn))
+        remedy = "" if dashboard.receiver_to_attach() else "; unset it to see this job in the dashboard"
+        words += [f"telemetry is sent to {to} because {name} is set{remedy}" for name, to in configured.items()]
+        if ENDPOINT in configured:
+            yield DashboardInfo(words, "", dashboard)
+            return
+        if receiver := dashboard.receiver():
             os.environ.update(sending_to(receiver, os.environ))
         yield DashboardInfo(words, dashboard.receiver_for_hosts(), dashboard)
-    finally:
-        dashboard.close()
+
+
+def _warn(text: str) -> None:
+    click.echo(f"orch: {text}", err=True)
 
 
 def _endpoints() -> list[str]:

@@ -57,6 +57,7 @@ OUTPUTS = _files(r"paths-\d+-.+\.jsonl|kept-[0-9a-f]{32}\.(json|data)|retry-.+|b
 # Only for `collisions`: the folders of earlier runs may hold the user's files, too.
 JOB: Names = {
     **RUN,
+    **_files(r"page-rules\.json"),
     "main-progress": None,
     "outputs": OUTPUTS,
     "code": CODE,

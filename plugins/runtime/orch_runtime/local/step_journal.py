@@ -131,6 +131,10 @@ class Reader:
         _, _, view = _HEAD.unpack_from(self._memory, _BEHIND)
         return view >> _VIEW_SHIFT, view % (1 << _VIEW_SHIFT)
 
+    def skip(self) -> None:
+        """Leave out the steps that have ended so far, without counting them as lost."""
+        self._read, self._steps, _ = _HEAD.unpack_from(self._memory, _BEHIND)
+
     def take(self) -> list[StepRecord]:
         """Return the steps that have ended since the last call, in order, except those that were partly overwritten."""
         newest, steps, _ = _HEAD.unpack_from(self._memory, _BEHIND)

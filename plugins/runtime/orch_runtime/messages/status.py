@@ -13,11 +13,12 @@ from typing import Literal, TypeAlias
 from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Recovery, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, Fallback
-from orch_core.contracts.dashboard_messages import DashboardStatus
+from orch_core.contracts.dashboard_messages import Attachment, DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.guard import Finding
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.rollback import Comparisons
+from orch_runtime.messages.step_profile import StepProfile
 
 
 class Phase(StrEnum):
@@ -100,6 +101,7 @@ class WorkerStatus:
     main_duties: MainDuties | None = None  # None until its script is ready
     proposals: tuple[tuple[str, str], ...] = ()  # proposed entries of `ClusterState.decisions` that are not decided yet
     phases_ms: Mapping[str, float] = field(default_factory=dict)  # the mean time of each phase of its recent steps
+    profile: StepProfile | None = None
 
     @property
     def global_step(self) -> GlobalStep:
@@ -229,6 +231,7 @@ class WorkerProgress:
     owned_bytes: int = 0  # of the parameters that it owns, where parameters have owners
     other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...; `pid` is that of local rank 0
     phases_ms: Mapping[str, float] = field(default_factory=dict)  # see `WorkerStatus`
+    profile: StepProfile | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,3 +274,4 @@ class Progress:
     stack_requests: tuple[str, ...] = ()  # the ids of the open requests of `orch stacks`, which each agent answers
     results: str = ""  # see `AgentStatus`
     warning: WarningSignal | None = None  # the newest of any agent, which all agents pass on to their workers
+    dashboards: tuple[Attachment, ...] = ()  # those that hold a lease at the leader

@@ -29,6 +29,7 @@ from orch_runtime.local import code_archive, installed_program, local_ranks, set
 from orch_runtime.local import lifeline as lifelines
 from orch_runtime.local.own_code import PACKAGES
 from orch_runtime.local.shared_memory import attach
+from orch_runtime.local.telemetry_ring import share_with_agent
 from orch_runtime.protocol.worker.member import is_failure
 from orch_runtime.worker import device_errors, journal, missing_init, script_errors
 from orch_runtime.worker.device_guard import DeviceGuard
@@ -75,7 +76,7 @@ def main(argv: Sequence[str]) -> int:
     guard = DeviceGuard(setting.slot, setting.devices, os.environ)
     guard.select()
     _hold_lifeline()
-    _share_journal()
+    _share_journal(setting)
     _serve_stacks(setting)
     setenv_race.make_safe()
     ranks = local_ranks.connect(
@@ -187,13 +188,15 @@ def _hold_lifeline() -> None:
         logger.warning("event=no-lifeline why=%r", str(error))  # the agent detects a death a little later
 
 
-def _share_journal() -> None:
+def _share_journal(setting: WorkerSettings) -> None:
     """Share the journal of steps with the agent, which exports it to telemetry."""
     path = os.environ.pop(step_journal.VARIABLE, "")
-    if not path:
+    if not path or setting.local_rank:
         return
     try:
         journal.STEPS.share(attach(path, step_journal.SIZE))
+        journal.STEPS.open()
+        share_with_agent(path)
     except OSError as error:
         logger.warning("event=no-journal why=%r", str(error))  # charts will lack this worker's steps
 

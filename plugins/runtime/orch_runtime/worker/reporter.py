@@ -11,6 +11,7 @@ from orch_core.contracts.job import JobStatus
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import NoteWriter
 from orch_runtime.messages.status import CrashNote
+from orch_runtime.messages.step_profile import StepProfile
 from orch_runtime.protocol.worker.fingerprints import SEPARATOR
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
@@ -93,6 +94,9 @@ class Reporter:
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
         self._outputs.advance()
+
+    def report_profile(self, profile: StepProfile | None) -> None:
+        self._bridge.tell(profile=profile)
 
     def tell_phases(self, phases_ms: Mapping[str, float]) -> None:
         self._bridge.tell(phases_ms=phases_ms)

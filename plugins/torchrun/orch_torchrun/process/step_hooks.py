@@ -18,7 +18,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from orch_runtime.api.host import BACKWARD, BEGIN, FORWARD, JOURNAL_SIZE, OPTIMIZER, Journal, attach
+from orch_runtime.api.host import BACKWARD, BEGIN, FORWARD, JOURNAL_SIZE, OPTIMIZER, Journal, attach, share_with_agent
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.process import end_setup
 from orch_torchrun import step_counters as counters
@@ -44,6 +44,7 @@ def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> None:
             journal = Journal()
             journal.share(attach(order.journal, JOURNAL_SIZE))
             journal.open()
+            share_with_agent(order.journal)
             journal.enter_view(order.generation, order.world_size)
         hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
         hooks.checks = checks

@@ -12,7 +12,7 @@ from typing import Any, ParamSpec
 
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, View
-from orch_core.contracts.ids import MAIN, AgentId, ViewNumber
+from orch_core.contracts.ids import MAIN, AgentId, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent.report.reporter import EventLog
@@ -34,8 +34,8 @@ class EventReporter:
     """The component of an agent that writes the event log, exports events and logged values, and calls plugin hooks.
 
     Only one agent of a job exports events and logged values. `exports` specifies whether this one does; if it is None,
-    the agent that runs the main worker does. An agent that runs a stand-in dashboard exports them, too. `agent` is this
-    agent's ID, or None if the job has no other agent.
+    the agent of the first living member does, so that a lost host hands this task over. An agent that runs a stand-in
+    dashboard exports them, too. `agent` is this agent's ID, or None if the job has no other agent.
     """
 
     def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, exports: bool | None = None) -> None:
@@ -99,7 +99,12 @@ class EventReporter:
         if self._always is not None:
             placement = cluster_state.dashboard
             return self._always or (placement is not None and placement.agent == self._agent)
-        return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
+        if self._agent is None:
+            return True
+        members = cluster_state.living_members
+        slot = slot_and_incarnation(members[0])[0] if members else MAIN
+        assignment = cluster_state.assignment_of.get(slot)
+        return assignment is not None and assignment.agent == self._agent
 
     def _export_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
         """Export a span for each dead local worker, from the exit that this agent observed to the view that excludes

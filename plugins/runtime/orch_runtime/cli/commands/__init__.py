@@ -17,8 +17,8 @@ COMMANDS = {
     "checkpoint": "List, verify, export, delete or request checkpoints.",
     "dashboard": "Serve a live web page for a job.",
     "alerts": "Check a file of alert rules.",
-    "coordinator": "Run one coordinator of a multi-host job.",
+    "coordinator": "Run a job's coordinator, for a job that you start by hand.",
     "agent": "Run workers of a multi-host job on this host.",
-    "worker": "Run a single worker of a multi-host job, for batch schedulers.",
+    "worker": "Run a single worker, which joins a coordinator.",
     "doctor": "Check this host's PyTorch, devices, limits and plugins.",
 }

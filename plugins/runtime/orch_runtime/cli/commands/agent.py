@@ -3,9 +3,10 @@
 The agent fetches the job's description from the coordinators. It then uses the same classes and exit codes as `orch
 run` does on a single host. The leader assigns slots to its workers, unless `--places` names them.
 
-`orch worker` is for schedulers that start one task per slot. It is an agent that offers one worker, not the training
-process itself. It can therefore distinguish a dead worker from an unresponsive one, restart the worker, and store its
-output and failures as any agent does. Any number of these commands can run on one host and in one directory.
+`orch worker` is for terminals, and for schedulers that start one task per slot. Without `--join`, it finds its
+coordinator in the current folder (:mod:`orch_runtime.cli.local_job`). It is an agent that offers one worker, not the
+training process itself. It can therefore distinguish a dead worker from an unresponsive one, restart the worker, and
+store its output and failures as any agent does. Any number of these commands can run on one host and in one directory.
 """
 
 import os
@@ -22,6 +23,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SlotId
 from orch_core.contracts.launch import MACHINE
 from orch_core.network.hosts import own_address, read_addresses
+from orch_runtime.agent import folder
+from orch_runtime.cli import local_job
 from orch_runtime.cluster import prefix_relay
 from orch_runtime.frontend.options.network_options import option, token, token_options
 from orch_runtime.frontend.options.run_checks import at_least, default_workers, seconds
@@ -39,6 +42,10 @@ def _run_agent(workers: int | None, places: str | None, name: str | None, relaye
 
 
 def _run_worker(place: str | None, **given: Any) -> int:
+    if given["join"] is not None and given["job"] is not None:
+        raise ConfigurationError("--join and --job exclude each other: --job chooses among the jobs in this folder")
+    if given["join"] is None and given["token_file"] is not None:
+        raise ConfigurationError("--token-file needs --join: give a coordinator's HOST:PORT, or leave out both")
     named = () if place is None else (_parse_slot("--place", place),)
     os.environ.setdefault(MACHINE, socket.gethostname())  # the agent's name is that of one task
     return _join(f"{socket.gethostname()}-{named[0] if named else os.getpid()}", Offer(1, named), given)
@@ -50,13 +57,23 @@ def _join(name: str, offer: Offer, given: dict[str, Any], *, fills_host: bool = 
     user_signals.ignore()  # until the agent handles them
     from orch_runtime.cluster.join.join_job import Joining, run
 
-    whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""
-    addresses = read_addresses(whereabouts) if whereabouts else _addresses(given["join"])
-    secret = token(given["token_file"], make=False)
     grace_s = None if given["grace"] is None else seconds("--grace", given["grace"])
+    coordinator = None
+    whereabouts = ""
+    if given["join"] is None:
+        coordinator = local_job.await_coordinator(folder.home(), given["job"])
+        job = folder.read_description(coordinator)
+        addresses = tuple(replica.address for replica in job.coordinators)
+        secret = job.token
+        insecure = job.insecure
+    else:
+        whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""
+        addresses = read_addresses(whereabouts) if whereabouts else _addresses(given["join"])
+        secret = token(given["token_file"], make=False)
+        insecure = given["insecure"]
     host, script, summary = given["host"] or _own_address(addresses), given["script"], given["summary"]
-    wanted = Joining(addresses, secret, given["insecure"], name, offer, host, script, summary, grace_s, whereabouts)
-    return run(wanted, fills_host=fills_host)
+    wanted = Joining(addresses, secret, insecure, name, offer, host, script, summary, grace_s, whereabouts)
+    return run(wanted, fills_host=fills_host, local_coordinator=None if offer.places else coordinator)
 
 
 def _offer(workers: int | None, places: str | None) -> Offer:
@@ -96,11 +113,11 @@ def _parse_slot(option_name: str, text: str) -> SlotId:
     return SlotId(text)
 
 
-def _shared_options() -> list[click.Parameter]:
+def _shared_options(*, needs_address: bool) -> list[click.Parameter]:
     return [
         option(
             "--join",
-            required=True,
+            required=needs_address,
             metavar="HOST:PORT,...",
             help="Address of one or more of the job's coordinators, or a file with them. The file is read again when "
             "none of them answers.",
@@ -142,7 +159,7 @@ command = click.Command(
         option("--places", metavar="w0,w1,...", help="Run the workers with these names, and no others."),
         option("--name", metavar="NAME", help="This host's name in logs and events. Default: its hostname."),
         option("--relayed", metavar="NAME,...", hidden=True),  # the variables to take from `prefix_relay`
-        *_shared_options(),
+        *_shared_options(needs_address=True),
     ],
     help="Run workers of a multi-host job on this host. SCRIPT: path of the script on this host, if the coordinators "
     "were started with another one.",
@@ -151,8 +168,13 @@ command = click.Command(
 worker = click.Command(
     "worker",
     callback=_run_worker,
-    params=[option("--place", metavar="w0", help="Run the worker with this name, and no other."), *_shared_options()],
-    help="Run a single worker of a multi-host job. SCRIPT: path of the script on this host, if the coordinators were "
-    "started with another one.",
+    params=[
+        option("--job", metavar="NAME", help="Without --join: the job to join, if several run in this folder."),
+        option("--place", metavar="w0", help="Run the worker with this name, and no other."),
+        *_shared_options(needs_address=False),
+    ],
+    help="Run a single worker until Ctrl-C or the job's end. Without --join, it joins the `orch coordinator` of this "
+    "folder, and enlarges that job if no worker is missing. SCRIPT: path of the script on this host, if the "
+    "coordinators were started with another one.",
     context_settings={"help_option_names": ["-h", "--help"]},
 )

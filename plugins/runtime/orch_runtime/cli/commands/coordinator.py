@@ -1,14 +1,18 @@
-"""The `orch coordinator` subcommand, which runs one coordinator replica of a multi-host job in the foreground.
+"""The `orch coordinator` subcommand, which runs one coordinator replica in the foreground.
 
-Every coordinator is started with the same replicas, options and script; only `--id` differs. The command exits when the
-job ends, with the same exit code as `orch run`. On Ctrl-C or SIGTERM it exits early with code 130, so that a supervisor
-that restarts failed processes starts it again. It then recovers from its log.
+Without `--replica`, the job runs on this machine alone (see :mod:`orch_runtime.cli.local_job`). Otherwise every
+coordinator is started with the same replicas, options and script; only `--id` differs.
+
+The command exits when the job ends, with the same exit code as `orch run`. On Ctrl-C or SIGTERM it exits early with
+code 130, so that a supervisor that restarts failed processes starts it again. It then recovers from its log.
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,9 +23,11 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
+from orch_runtime.agent.folder import held, home
+from orch_runtime.cli import local_job
 from orch_runtime.frontend.options import job_settings
 from orch_runtime.frontend.options.command_line import Split
-from orch_runtime.frontend.options.network_options import check_addresses, option, token, token_options
+from orch_runtime.frontend.options.network_options import TOKEN, check_addresses, option, token, token_options
 from orch_runtime.frontend.options.option_values import OptionValues
 from orch_runtime.frontend.options.run_command import RunCommand
 from orch_runtime.frontend.options.run_flags import FLAGS
@@ -40,7 +46,10 @@ class CoordinatorCommand(RunCommand):
     def __init__(self) -> None:
         super().__init__(lambda _: 0)
         self.name = "coordinator"
-        self.help = "Run one coordinator of a multi-host job. `orch agent` starts the workers."
+        self.help = (
+            "Run a job's coordinator. On one machine, start `orch worker` in the same folder once for each worker. On "
+            "several hosts, give --job, --id, --replica and --token-file, and start `orch agent` on each host."
+        )
         excluded = {flag.key for flag in FLAGS.values() if not (flag.field or flag.for_coordinator)}
         self.params = [param for param in self.params if param.name not in excluded]
         self.params += [
@@ -72,44 +81,65 @@ class CoordinatorCommand(RunCommand):
     def invoke(self, ctx: click.Context) -> int:
         given: dict[str, Any] = ctx.params
         options = self.checked(ctx)
-        replicas = [_replica(text) for text in given["replica"]]
-        ids = [replica.id for replica in replicas]
-        if len(set(ids)) < len(ids) or len(replicas) % 2 == 0 < len(replicas):
-            raise ConfigurationError(
-                f"the replicas are {', '.join(ids)}: give each once, and an odd number of them: 4 coordinators survive "
-                f"one failure, just like 3"
-            )
-        if given["id"] not in ids:
-            known = ", ".join(ids) or "none"
-            raise ConfigurationError(
-                f"--id {given['id']} is not one of the replicas ({known}): give --replica ID=HOST:PORT,PORT for each "
-                f"coordinator, and the --id of this one"
-            )
-        if options.job is None:
-            raise ConfigurationError("a job on several hosts needs a name: give --job NAME, the same on every host")
-        secret = token(given["token_file"], make=True)
-        check_addresses([replica.address for replica in replicas], secret, insecure=given["insecure"])
-        spec = options.spec(options.job)
         if given["resumes"] and given["may_resume"]:
             raise ConfigurationError("--resume and --auto-resume exclude each other: give one of them")
-        if given["resumes"] or given["may_resume"]:
-            if not spec.checkpoint:
-                raise ConfigurationError("a resumed job needs checkpoints: leave out --checkpoint off")
-            spec = replace(spec, resume=(NEWEST,), auto_resume=given["may_resume"])
-        job = JobFile(
-            spec.name,
-            0,
-            tuple(replicas),
-            secret,
-            spec,
-            time.time(),
-            given["insecure"],
-            resume_command.resumed("coordinator", options, spec.name),
-            os.getcwd(),
+        if given["replica"] or given["id"] is not None:
+            return _start(options, given, _given_identity(options, given))
+        has_token = given["token_file"] is not None or bool(os.environ.get(TOKEN))
+        secret = token(given["token_file"], make=True) if has_token else ""
+        resumes = given["resumes"] or given["may_resume"]
+        with local_job.identity(home(), options, secret, resumes=resumes) as identity:
+            return _start(options, given, identity)
+
+
+def _given_identity(options: RunOptions, given: dict[str, Any]) -> local_job.Identity:
+    """Return the name, replicas and token on the command line of a job on several hosts."""
+    replicas = tuple(map(_replica, given["replica"]))
+    ids = [replica.id for replica in replicas]
+    if len(set(ids)) < len(ids) or len(replicas) % 2 == 0 < len(replicas):
+        raise ConfigurationError(
+            f"the replicas are {', '.join(ids)}: give each once, and an odd number of them: 4 coordinators survive "
+            f"one failure, just like 3"
         )
-        for warning in start_warnings.result_warnings(options):
-            click.echo(f"orch: {warning}", err=True)
-        return _serve(job, CoordinatorId(given["id"]))
+    if given["id"] not in ids:
+        known = ", ".join(ids) or "none"
+        problem = "--id must name" if given["id"] is None else f"--id {given['id']} is not"
+        raise ConfigurationError(
+            f"{problem} one of the replicas ({known}): give --replica ID=HOST:PORT,PORT for each coordinator, and the "
+            f"--id of this one"
+        )
+    if options.job is None:
+        raise ConfigurationError("a job on several hosts needs a name: give --job NAME, the same on every host")
+    return local_job.Identity(options.job, replicas, token(given["token_file"], make=True))
+
+
+def _start(options: RunOptions, given: dict[str, Any], identity: local_job.Identity) -> int:
+    check_addresses([replica.address for replica in identity.replicas], identity.token, insecure=given["insecure"])
+    spec = options.spec(identity.name)
+    if given["resumes"] or given["may_resume"]:
+        if not spec.checkpoint:
+            raise ConfigurationError("a resumed job needs checkpoints: leave out --checkpoint off")
+        spec = replace(spec, resume=(NEWEST,), auto_resume=given["may_resume"])
+    job = JobFile(
+        spec.name,
+        0,
+        identity.replicas,
+        identity.token,
+        spec,
+        time.time(),
+        given["insecure"],
+        resume_command.resumed("coordinator", options, spec.name),
+        os.getcwd(),
+        is_short_form=not given["replica"],
+    )
+    for warning in start_warnings.result_warnings(options):
+        _show(warning)
+    return _serve(job, given["id"] or local_job.COORDINATOR)
+
+
+def _show(text: str) -> None:
+    with contextlib.suppress(OSError):  # a closed terminal must not end the coordinator
+        click.echo(f"orch: {text}", err=True)
 
 
 def _replica(text: str) -> CoordinatorAddress:
@@ -126,7 +156,6 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_core import failpoints
     from orch_core.contracts import codec
     from orch_core.filesystem import write_atomically
-    from orch_runtime.agent.folder import held, home
     from orch_runtime.agent.previous_runs import DESCRIPTION, OUTCOME
     from orch_runtime.agent.report.reporter import write_summary
     from orch_runtime.coordinator.main import run_replica
@@ -156,9 +185,10 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             click.echo(f"orch: {message}", err=True)
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
         raise_priority(inherit=True)
-        cluster_state = asyncio.run(run_replica(job, me, folder / "replica"))
+        cluster_state = asyncio.run(run_replica(job, me, folder / "replica", _viewer(job, folder.parent)))
         if cluster_state is None or not cluster_state.status.final:
-            click.echo(f"orch: coordinator {me} ends before the job {job.job}: start it again", err=True)
+            how = f" with --job {job.job}; its workers keep training until they end" if job.is_short_form else ""
+            _show(f"coordinator {me} ends before the job {job.job}: start it again{how}")
             return INTERRUPTED
         click.echo(f"orch: job {job.job} {_ended(cluster_state, folder, before=job.started_at)}", err=True)
         ended_at, failure = max(event.at for event in cluster_state.events), cluster_state.failure
@@ -178,6 +208,24 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             click.echo(f"orch: {summary.failure.message}", err=True)
         write_summary(summary, folder / OUTCOME)
     return exit_code(summary.status, summary.failure)
+
+
+def _viewer(job: JobFile, root: Path) -> Callable[["ClusterState | None"], None]:
+    """Return the function that reacts to the cluster states which this coordinator sees."""
+    from orch_runtime.cluster.join.ended_commands import EndedCommands
+    from orch_runtime.frontend.output.coordinator_messages import CoordinatorMessages
+
+    if not job.is_short_form:
+        addresses = ",".join(replica.address for replica in job.coordinators)
+        return CoordinatorMessages(f"run `orch agent --join {addresses}`", _show).look
+    messages = CoordinatorMessages("run `orch worker` in this folder", _show)
+    commands = EndedCommands(job, root)
+
+    def look(state: "ClusterState | None") -> None:
+        messages.look(state)
+        commands.look(state)
+
+    return look
 
 
 def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:

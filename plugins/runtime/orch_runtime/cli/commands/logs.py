@@ -9,7 +9,9 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import worker_and_local_rank, worker_order
 from orch_runtime.agent import folder
+from orch_runtime.cli import local_job
 from orch_runtime.cli.job_client import collect
 from orch_runtime.frontend.options.shared import shown_job_option
 from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
@@ -33,10 +35,11 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         click.echo(text if worker else "".join(f"{name} | {line}\n" for line in text.split("\n")[:-1]), nl=False)
 
     shown = folder.submitting_folder(folder.to_show(folder.home(), job))
-    path, tail = folder.with_logs(shown), LogTail(show)
+    path = local_job.coordinator_of(shown) or folder.with_logs(shown)
+    tail = LogTail(show)
     _collect(path)
     if worker is not None and not _paths(path, worker):
-        known = ", ".join(one.stem for one in worker_logs(path, all_ranks=True)) or "none yet"
+        known = ", ".join(one.stem for one in _worker_logs(path, all_ranks=True)) or "none yet"
         raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
     tail.read(_paths(path, worker))
     while follow and (folder.is_living(path) or folder.is_unfinished(path)):
@@ -72,8 +75,17 @@ def _about(path: Path, job: str | None) -> list[str]:
 def _paths(path: Path, which: str | None) -> Sequence[Path]:
     """Return the log of the worker or coordinator `which`, if there is one, or the logs of all workers."""
     if which is None:
-        return worker_logs(path)
+        return _worker_logs(path)
     if (path / f"coordinator-{which}" / "log").is_file() and os.sep not in which:
         return [path / f"coordinator-{which}" / "log"]
-    logs, which = worker_logs(path, all_ranks=True), which.removesuffix(":0")
+    logs, which = _worker_logs(path, all_ranks=True), which.removesuffix(":0")
     return [one for one in logs if which in (one.stem, re.sub(r"\.\d+", "", one.stem))][-1:]
+
+
+def _worker_logs(path: Path, *, all_ranks: bool = False) -> list[Path]:
+    """Return the workers' logs in a job's folder. In the short form, each `orch worker` command has its own folder."""
+    if local_job.coordinator_of(path) is None:
+        return worker_logs(path, all_ranks=all_ranks)
+    parts = folder.agent_folders(path.parent, folder.job_of(path))
+    logs = [log for part in parts for log in worker_logs(part, all_ranks=all_ranks)]
+    return sorted(logs, key=lambda log: worker_order(worker_and_local_rank(log.stem)[0]))

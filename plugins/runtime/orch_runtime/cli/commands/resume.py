@@ -10,6 +10,7 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
+from orch_runtime.cli import local_job
 from orch_runtime.frontend.options import option_table, required_plugins
 from orch_runtime.frontend.options.command_line import split_own
 from orch_runtime.frontend.options.option_layer import OptionLayer
@@ -54,7 +55,8 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
 def _find(name: str | None) -> Path:
     root = folder.home()
     originals = (folder.job_of(path) for path in folder.newest_first(root) if not find_checkpoints.is_copy(path))
-    return folder.find(root, name or next(originals, None), living=False)
+    path = folder.find(root, name or next(originals, None), living=False)
+    return local_job.coordinator_of(path) or path
 
 
 def _with_variables(words: tuple[str, ...]) -> tuple[str, ...]:
@@ -74,12 +76,21 @@ def _with_variables(words: tuple[str, ...]) -> tuple[str, ...]:
 
 def _await_end(path: Path) -> None:
     """Wait for a job that was asked to stop, because `orch stop` returns at once. Refuse any other running job."""
-    if folder.is_living(path) and job_outcome.was_asked_to_stop(path):
-        click.echo(f"orch: waiting for job {path.name} to stop", err=True)
-        while folder.is_living(path):
-            time.sleep(POLL_S)
-    elif folder.is_living(path):
-        raise ConfigurationError(f"job {path.name} is running: there is nothing to resume")
+    if not folder.is_living(path):
+        return
+    if not _is_stopping(path):
+        raise ConfigurationError(f"job {folder.job_of(path)} is running: there is nothing to resume")
+    click.echo(f"orch: waiting for job {folder.job_of(path)} to stop", err=True)
+    while folder.is_living(path):
+        time.sleep(POLL_S)
+
+
+def _is_stopping(path: Path) -> bool:
+    if local_job.coordinator_of(path) is None:
+        return job_outcome.was_asked_to_stop(path)
+    job = folder.read_description(path)
+    agents = folder.agent_folders(path.parent, job.job)  # a coordinator writes no events
+    return any(job_outcome.was_asked_to_stop(agent, since=job.started_at) for agent in agents)
 
 
 def _enter_directory(job: JobFile, path: Path) -> None:

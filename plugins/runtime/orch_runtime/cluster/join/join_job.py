@@ -19,6 +19,7 @@ from orch_core.contracts.ids import AgentId
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
+from orch_runtime.agent.report.display_interface import JobDisplay
 from orch_runtime.agent.report.reporter import first_sequence
 from orch_runtime.cluster import launcher_factory, quorum_watch, sent_folder
 from orch_runtime.cluster.cluster_agent import Duties
@@ -27,6 +28,7 @@ from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
+from orch_runtime.cluster.join.spare_agent import LocalJob, SpareAgent
 from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.options import job_variables
@@ -76,10 +78,11 @@ class Joining:
         return "" if self.insecure else self.secret
 
 
-def run(wanted: Joining, *, fills_host: bool = False) -> int:
+def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | None = None) -> int:
     """Join a job and run this host's agent until the job ends or the host leaves.
 
-    With `fills_host`, offer as many workers as fit on this host. Return the exit code of `orch run`.
+    With `fills_host`, offer as many workers as fit on this host. With the folder of a `local_coordinator`, enlarge a
+    job that has no free slot. Return the exit code of `orch run`.
     """
     visible_processes()
     use_one_arena()
@@ -138,7 +141,14 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
         results = ResultSender(job, claimed.path, wanted.name, _print) if is_launched else None
         if results is not None:
             stack.callback(results.finish)
-        make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched, results=results)
+        local = None if local_coordinator is None else LocalJob(local_coordinator)
+
+        def make_agent(own: folder.JobFolder, job: JobFile, display: JobDisplay, part: Part) -> JoinedAgent:
+            made = JoinedAgent(own, job, display, part, duties, is_launched=is_launched, results=results)
+            if not is_launched:
+                made.viewers.append(SpareAgent(wanted.name, display.announce, local).look)
+            return made
+
         return run_agent(
             claimed, job, summary, part=part, make_agent=make_agent, run=runner.run, is_launched=is_launched
         )

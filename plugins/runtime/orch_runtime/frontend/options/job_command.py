@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 import click
 from click.shell_completion import CompletionItem
 
+from orch_core import plugins
 from orch_core.cli.help_groups import ALL, help_all_option, write_groups
 from orch_runtime.frontend.options import required_plugins
 from orch_runtime.frontend.options.flag_declaration import Group
@@ -36,6 +37,10 @@ class JobCommand(click.Command):
             if isinstance(param, click.Option) and (record := param.get_help_record(ctx)):
                 sentence, stop, _ = record[1].partition(". ")
                 rows[param.opts[0]] = record if ALL in ctx.meta else (record[0], sentence + stop.strip())
+        if "--sync" in rows:
+            names = [plugin.name for plugin in plugins.installed().available() if plugin.kind == "sync"]
+            usage, text = rows["--sync"]
+            rows["--sync"] = (usage, f"{text} Installed: {', '.join(names) or 'none'}.")
         write_groups(ctx, formatter, rows, {Group.COMMON.value: "", **self.groups})
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:

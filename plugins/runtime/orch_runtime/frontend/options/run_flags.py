@@ -95,8 +95,8 @@ _DECLARATIONS = (
         field="seed", check=checks.seed, variable="ORCH_SEED", affects_weights=True,
     ),
     Flag(
-        "--sync", "NAME", Group.GRADIENTS, Secrecy.PUBLIC, Resume.KEPT,
-        "Plugin that exchanges gradients.",
+        "--sync", "NAME", Group.COMMON, Secrecy.PUBLIC, Resume.KEPT,
+        "How workers combine their gradients.",
         field="sync", requires=Requirement.PLUGIN, affects_weights=True,
     ),
     Flag(
@@ -220,7 +220,7 @@ _DECLARATIONS = (
     ),
     Flag(
         "--checkpoint-every", "N|Ts", Group.CHECKPOINTS, Secrecy.PUBLIC, Resume.ADDABLE,
-        f"Write a checkpoint every N steps, or every T seconds.  [{DEFAULTS.checkpoint_every_s:.0f}s]",
+        f"Write a checkpoint every N steps, or after a time such as 90s or 5min.  [{DEFAULTS.checkpoint_every_s:.0f}s]",
         default=f"{DEFAULTS.checkpoint_every_s:.0f}s", check=checks.interval, for_coordinator=True,
     ),
     Flag(

@@ -23,6 +23,7 @@ from typing import TextIO
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.event_kinds import EventKind, Visibility
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
+from orch_core.contracts.insight import Insight
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_core.filesystem import is_full
@@ -31,6 +32,7 @@ from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.frontend.output import large_job_messages
 from orch_runtime.frontend.output.lost_speed import LostSpeedNotice
 from orch_runtime.frontend.output.progress_line import ProgressLine
+from orch_runtime.frontend.output.repeated_tracebacks import RepeatedTracebacks
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.host_summary import slot_ranges
@@ -87,6 +89,7 @@ class Display:
         self._line = ProgressLine(self._own.write)
         self._closing = False
         self._final_text = ""
+        self._tracebacks = None if is_collected else RepeatedTracebacks()  # collected output becomes the logs
         self._thread = threading.Thread(target=self._run, name="display", daemon=True)
 
     # ---------------------------------------------------------------------------------- called by the agent
@@ -176,6 +179,8 @@ class Display:
         self._line.clear()
         self._own.write("".join(lines))
         for worker, text in output:
+            if self._tracebacks is not None:
+                text = self._tracebacks.shorten(worker, text, time.monotonic())
             prefix = f"{short_id(worker)} | "
             self._out.write(prefix + text[:-1].replace("\n", f"\n{prefix}") + text[-1:])
 
@@ -414,9 +419,18 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
     if summary.repeat_with:
         rows.append(("repeat with", summary.repeat_with))
+    rows += insight_rows(summary.insights) if summary.failure is None else []
     rows += [("WARNING", clean(text)) for text in summary.warnings]
     rows.append(("folder", str(folder)))
     return render(rows, width)
+
+
+def insight_rows(insights: Sequence[Insight]) -> list[tuple[str, str]]:
+    """Return labelled lines for the first of a job's insights, if it calls for a change."""
+    if not insights or not insights[0].calls_for_change:
+        return []
+    first = insights[0]
+    return [("insight", clean(f"{first.title}: {first.evidence}")), ("try", clean(f"{first.action} ({first.gain})"))]
 
 
 def _views(summary: Summary) -> str:

@@ -190,16 +190,21 @@ def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     paused = paused if status["status"] == "waiting" and not restarts_all else ""
     if any(row.get("doing") == AWAITS_MAIN for row in status.get("workers", ())):
         paused = "; training is paused until there is a main worker"
-    incidents = (one for one in history.open_incidents if one.kind is not Kind.PARTITION)  # a problem of its own
+    incidents = [one for one in history.open_incidents if one.kind is not Kind.PARTITION]  # a problem of its own
+    losses = [incident for incident in incidents if any(token[0] == "slot" for token in incident.awaited)]
+    cause = f"{wording.title(losses[-1], names_hosts=history.names_hosts)}, and " if losses else ""
     slots = [token[1] for one in incidents for token in one.awaited if token[0] == "slot"]
     if many := status.get("unhosted"):
         is_launched = cluster is not None and cluster.backend
         remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"
+        if cluster is None:
+            remedy = "start another `orch worker` or `orch agent`"
         if is_launched and history.runs[-1].spec.coordinators_move and not status.get("manager"):
             remedy = f"no host can use {cluster} at present; on one that can, type: orch attach {job}"
         if (left := (status.get("wanted") or 0) - many) >= status.get("min_workers", 1) and not restarts_all:
             remedy += f", or do without: orch scale {left} {job}"
-        yield Problem("no-host", f"{many} worker{' waits' if many == 1 else 's wait'} for a host{paused}", remedy)
+        waiting = f"{many} worker{' waits' if many == 1 else 's wait'} for a host"
+        yield Problem("no-host", f"{cause}{waiting}{paused}", remedy)
     elif slots or paused:
-        text = f"the replacement for {slot_ranges(slots) or 'a worker'} has not joined yet{paused}"
-        yield Problem("missing-workers", text, f"nothing, unless it takes long; then see: orch logs {job}")
+        text = f"{cause}the replacement for {slot_ranges(slots) or 'a worker'} has not joined yet{paused}"
+        yield Problem("missing-workers", text, f"wait for it; if it does not join, see its output: orch logs {job}")

@@ -198,9 +198,9 @@ def _observers_of(path: Path, saved: Saved) -> str:
     return ""
 
 
-def was_asked_to_stop(path: Path) -> bool:
-    """Return whether the events of the job in the folder `path` show a request to stop."""
-    return any(event.kind == EventKind.STOP for event in _events(path))
+def was_asked_to_stop(path: Path, since: float = 0.0) -> bool:
+    """Return whether the events of the job in the folder `path` show a request to stop after the Unix time `since`."""
+    return any(event.kind == EventKind.STOP and event.at >= since for event in _events(path))
 
 
 def _events(path: Path) -> list[Event]:

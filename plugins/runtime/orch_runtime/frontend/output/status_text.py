@@ -16,10 +16,11 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import LARGE_JOB
+from orch_core.contracts.insight import Insight
 from orch_core.contracts.summary import HistoryCounts
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.coordinator.status_document import FINAL
-from orch_runtime.frontend.output.display import means_text
+from orch_runtime.frontend.output.display import insight_rows, means_text
 from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
@@ -59,6 +60,8 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     else:
         parts += _worker_tables(status)
     parts += map(Text, _step_time(status)) if status["status"] not in FINAL else []
+    insights = [] if status.get("failure") else codec.from_json(list[Insight], status.get("insights", []))
+    parts += [Text(f"{label}: {text}") for label, text in insight_rows(insights)]
     parts += [Text(""), coordinators] if status["status"] not in FINAL else []
     lines = [*_wrapped(map(Text, _headlines(status))), *_problems(status, everything=everything), *_wrapped(parts)]
     lines += [

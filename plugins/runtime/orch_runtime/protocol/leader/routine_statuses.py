@@ -13,7 +13,7 @@ from orch_runtime.messages.status import AgentStatus, Phase, Status, WorkerStatu
 #: The fields that change while a job trains undisturbed. A change of any other field is news.
 _ROUTINE = (
     *("sequence", "applied", "entered", "computing", "epoch", "cursor"),
-    *("means", "samples_per_s", "steps_per_s", "pass_ms", "phases_ms"),
+    *("means", "samples_per_s", "steps_per_s", "pass_ms", "phases_ms", "profile"),
 )
 _NEWS_OF = {
     kind: attrgetter(*(field.name for field in fields(kind) if field.name not in _ROUTINE))

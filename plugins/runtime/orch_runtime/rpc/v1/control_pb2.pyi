@@ -124,3 +124,15 @@ class StacksAnswer(_message.Message):
 class SendStacksReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class AttachRequest(_message.Message):
+    __slots__ = ("plugin", "receiver")
+    PLUGIN_FIELD_NUMBER: _ClassVar[int]
+    RECEIVER_FIELD_NUMBER: _ClassVar[int]
+    plugin: str
+    receiver: str
+    def __init__(self, plugin: _Optional[str] = ..., receiver: _Optional[str] = ...) -> None: ...
+
+class AttachReply(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

@@ -69,6 +69,11 @@ class CoordinatorStub(object):
                 request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.SerializeToString,
                 response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.FromString,
                 _registered_method=True)
+        self.AttachDashboard = channel.unary_unary(
+                '/orch_core.rpc.v1.Coordinator/AttachDashboard',
+                request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachRequest.SerializeToString,
+                response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachReply.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer(object):
@@ -124,6 +129,13 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AttachDashboard(self, request, context):
+        """Begin or renew a dashboard's lease on the job's telemetry. Any replica answers, and each has its own leases.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinatorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -161,6 +173,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.SendStacks,
                     request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.FromString,
                     response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.SerializeToString,
+            ),
+            'AttachDashboard': grpc.unary_unary_rpc_method_handler(
+                    servicer.AttachDashboard,
+                    request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachRequest.FromString,
+                    response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -352,6 +369,33 @@ class Coordinator(object):
             '/orch_core.rpc.v1.Coordinator/SendStacks',
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.SerializeToString,
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AttachDashboard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch_core.rpc.v1.Coordinator/AttachDashboard',
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachRequest.SerializeToString,
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.AttachReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -73,6 +73,7 @@ class PartWriter:
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
         self._is_written = False  # this process's file of the current part
+        self.cpu_s = 0.0  # the processor time that writing parts has taken so far
 
     def start(self) -> None:
         """Start the writer thread, unless that has been done."""
@@ -106,7 +107,9 @@ class PartWriter:
                 task()
             else:
                 self._before_part()
+                began = time.thread_time()
                 self._write_queued(task)
+                self.cpu_s += time.thread_time() - began
                 del task  # it holds the memory of the copy
                 self._queue.part_done()
 

@@ -142,6 +142,7 @@ class CheckpointWriter:
         self._stopped = False
         self._steps = 0  # the global steps that were done after the last barrier
         self._is_mean = False
+        self.paused_s = 0.0  # the total time for which copies of the state have held up training
         self.begun = 0  # saves during training for which this process has queued its part, if it has one
         self.copied = 0  # `followed` at the last point at which the state could be saved
         self.is_pending = False  # a checkpoint has been agreed on since that point
@@ -310,7 +311,9 @@ class CheckpointWriter:
         self._schedule.clear_pending()
         self.copied, self.is_pending = self.followed, False
         if (writers := self._agreement.take()) is not None:
+            began = time.perf_counter()
             self._copy_and_queue(writers, snapshot())
+            self.paused_s += time.perf_counter() - began
             self.begun += 1
         if not self._has_observed and self._connection.store_id:
             self._has_observed = True
@@ -346,6 +349,11 @@ class CheckpointWriter:
     def is_writing(self) -> bool:
         """Whether this process has a part that is neither written nor given up."""
         return bool(len(self._queue))
+
+    @property
+    def writing_s(self) -> float:
+        """The total processor time that writing has taken in the background."""
+        return self._writer.cpu_s
 
     def push(self, results: Results) -> None:
         pass

@@ -6,12 +6,15 @@ irregular (see :mod:`orch_runtime.worker.loops.batch_loop`), the joiner waits fo
 the state before that code, too.
 """
 
+import sys
 from collections.abc import Iterator
 
 from orch_runtime.worker.loops.batch_loop import BatchLoop
 from orch_runtime.worker.seeds import epoch_seed, seed_all
 from orch_runtime.worker.sharded import sharding_checks
 from orch_runtime.worker.view.control_bridge import Ended
+
+USE_LOADER = "inside run.epochs(), loop over run.loader(dataset, batch_size=...) in place of a DataLoader"
 
 
 class Epochs:
@@ -24,6 +27,7 @@ class Epochs:
         self._batch_loop, self._context, self._count, self._begins_at = batch_loop, batch_loop.context, count, begins_at
         self._steps, self._guard, self._position = self._context.steps, self._context.guard, self._context.position
         self._iterated = False
+        self._has_trained_alone = False
 
     def __len__(self) -> int:
         return self._count
@@ -63,6 +67,7 @@ class Epochs:
                 seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
                 yield position.epoch
                 self._guard.check()
+                self._check_for_own_loader()
                 if position.is_exhausted or not position.is_over:
                     position.epoch = max(position.epoch + 1, steps.cursor.epoch)
                     position.is_exhausted = True  # the epoch is over, even if its batches were left early
@@ -72,6 +77,21 @@ class Epochs:
             raise
         position.in_epochs = False
         self._end()
+
+    def _check_for_own_loader(self) -> None:
+        """Report an epoch that has stepped an optimizer, although orch has never provided a batch.
+
+        One such epoch may be a deliberate warm-up, so only a second one ends the job.
+        """
+        steps = self._steps
+        if steps.history.training is not None or self._position.loader is not None or not steps.gradients.stepped:
+            return
+        steps.gradients.stepped = False
+        problem = f"epoch {self._position.epoch} has trained without orch, so every worker has computed all of it"
+        if self._has_trained_alone:
+            raise self._guard.wrong(f"{problem}: {USE_LOADER}; a warm-up without orch belongs before run.epochs()")
+        self._has_trained_alone = True
+        print(f"orch: {problem}: {USE_LOADER}", file=sys.stderr, flush=True)
 
     def _leave_early(self) -> None:
         """Handle a `break`, `return` or exception that has left the loop; Python does not reveal which.
@@ -97,10 +117,7 @@ class Epochs:
         if position.loader is not None:
             position.loader.close()
         if steps.applied is None or steps.history.training is None:
-            raise self._guard.wrong(
-                "training has ended before its first step: inside run.epochs(), loop over "
-                "run.loader(dataset, batch_size=...) in place of a DataLoader"
-            )
+            raise self._guard.wrong(f"training has ended before its first step: {USE_LOADER}")
         self._batch_loop.batch = None
         steps.end(why, position.resume_cursor())
         self._context.reporter.finished(steps.resumed_at)

@@ -50,6 +50,7 @@ from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
 from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.worker.step.step_profiler import StepProfiler
 from orch_runtime.worker.step.stopwatch import Stopwatch
 
 T = TypeVar("T")
@@ -99,7 +100,7 @@ class LoopSetup:
             self._pass,
             partial_values,
             PortMistakes(decisions.warn, decisions.decide_for_run),
-            Stopwatch(reporter.tell_phases),
+            Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
             mesh,
             sliced if mesh.ranks.size > 1 else None,
         )

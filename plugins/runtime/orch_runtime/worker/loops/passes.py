@@ -186,8 +186,11 @@ class Passes:
     def count(self, began: float | None = None) -> None:
         """Start to collect the gradients of the loaded shard, which is now known to be assigned to this worker.
 
-        `began` is the start time of the forward pass, if that began before the shard was assigned.
+        `began` is the start time of the forward pass, if that began before the shard was assigned. The backward pass
+        then begins now. Otherwise only its first gradient shows that it has begun.
         """
+        if began is not None:
+            self._watch.enter_backward()
         self._steps.work.began = began or self._steps.work.began
         self._steps.work.record_data_checksum(self._data_checksum)
         self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.overlap_callback(self._weight))

@@ -85,6 +85,7 @@ from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.step.step_end import StepEnd, StepWork
 from orch_runtime.worker.step.step_guard import StepGuard
+from orch_runtime.worker.step.step_profiler import Conditions
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.step.update_hold import UpdateHold
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
@@ -666,6 +667,15 @@ class StepDriver:
     def ordered_calls(self) -> OrderedCalls | None:
         """The calls of this view's collective, if they have to be ordered with the script's own."""
         return self._state.reducer.transport.ordered
+
+    def conditions(self) -> Conditions:
+        """Return the circumstances of the newest steps, for their profile."""
+        with self._bridge as stepper:
+            view = None if stepper.plan is None else stepper.plan.view.number
+        is_on_cpu = all(parameter.is_cpu for parameter in self._prepared.parameters)
+        return Conditions(
+            (view, self.cursor.shards), self._checkpoints.paused_s, self._checkpoints.writing_s, is_on_cpu
+        )
 
     def end_pass(
         self,

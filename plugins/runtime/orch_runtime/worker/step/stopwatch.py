@@ -1,8 +1,8 @@
 """The timing of a step's phases: data, forward, backward, sync, wait and optimizer.
 
 The script's thread only writes a timestamp into the journal when a phase begins, so a step costs a few microseconds.
-The agent turns the journal into metrics and spans (:mod:`orch_runtime.agent.report.journals`). Without an
-exporter nothing is written. For `orch status`, the worker also adds up each phase's time.
+The agent turns the journal into metrics and spans (:mod:`orch_runtime.agent.report.journals`). For `orch status`
+and the insights, the worker also adds up each phase's time.
 """
 
 import itertools
@@ -12,6 +12,7 @@ from time import perf_counter_ns
 from orch_core.contracts.ids import GlobalStep
 from orch_runtime.local.step_journal import BACKWARD, BEGIN, DATA, FORWARD, OPTIMIZER, SYNC, WAIT, Interval, Journal
 from orch_runtime.worker import journal as worker_journal
+from orch_runtime.worker.step.step_profiler import StepProfiler
 
 LOSS = "loss"
 LOGGED_LIMIT = 64  # the most logged names that are exported for one step
@@ -23,12 +24,16 @@ class Stopwatch:
     """The recorder of the phases of steps.
 
     A step begins when its batch is yielded, and each phase ends the previous. `report` gets the mean milliseconds of
-    each phase after the first step, and then every few seconds.
+    each phase after the first step, and then every few seconds. `profiler` gets their totals at the same times.
     """
 
-    def __init__(self, report: Callable[[Mapping[str, float]], None] = lambda phases: None) -> None:
+    def __init__(
+        self, report: Callable[[Mapping[str, float]], None] = lambda phases: None, profiler: StepProfiler | None = None
+    ) -> None:
+        self._profiler = profiler
+        self._samples = 0
         self._step, self._report = GlobalStep(-1), report
-        self._journal: Journal | None = None  # None without an exporter
+        self._journal: Journal | None = None  # None without an agent
         self._phase, self._since = OPTIMIZER, 0
         self._totals, self._steps, self._report_at = dict.fromkeys(PHASES, 0), 0, 0
 
@@ -47,7 +52,8 @@ class Stopwatch:
             self._journal.mark(phase)
 
     def enter_backward(self) -> None:
-        self.enter(BACKWARD)
+        if self._phase != BACKWARD:
+            self.enter(BACKWARD)
 
     def end_step(
         self,
@@ -63,6 +69,7 @@ class Stopwatch:
 
         Logged values other than the loss are written only if `leads` is true, which holds for one member.
         """
+        self._samples += samples
         self._add_step(ended := perf_counter_ns())
         if self._journal is None:
             return
@@ -78,5 +85,9 @@ class Stopwatch:
         self._totals[self._phase] += now - self._since
         self._since, self._steps = now, self._steps + 1
         if now >= self._report_at:
-            self._report({PHASES[phase]: round(ns / self._steps / 1e6, 3) for phase, ns in self._totals.items()})
+            totals_ns = {PHASES[phase]: ns for phase, ns in self._totals.items()}
+            self._report({phase: round(ns / self._steps / 1e6, 3) for phase, ns in totals_ns.items()})
+            if self._profiler is not None:
+                self._profiler.add(totals_ns, self._steps, self._samples)
+            self._samples = 0
             self._totals, self._steps, self._report_at = dict.fromkeys(PHASES, 0), 0, now + REPORT_NS

@@ -31,6 +31,7 @@ from orch_core.contracts.rollback import Comparisons
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local.resource_limits import spare_bytes
+from orch_runtime.messages.step_profile import StepProfile
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
@@ -107,6 +108,7 @@ class Told(Struct, frozen=True):
     held_digest: str = ""
     findings: tuple[Finding, ...] = ()  # the guard's newest ones
     slow_exchange: str = ""
+    profile: StepProfile | None = None
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     main_duties: MainDuties = MainDuties.NONE
     decisions: Mapping[str, str] = field(default_factory=dict)  # those that it knows or proposes

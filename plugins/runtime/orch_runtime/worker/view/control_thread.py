@@ -710,6 +710,7 @@ class ControlThread:
             recovery=self._recovery,
             pass_ms=reading.pass_us / 1000,
             phases_ms=told.phases_ms,
+            profile=told.profile,
             device_wait_s=stall.seconds,
             in_collective=stall.in_collective,
         )

@@ -1,0 +1,205 @@
+"""The conversion of the workers' journals into metrics and spans for one receiver.
+
+Exported data carries the worker's own OpenTelemetry resource, not an attribute that names the worker, because backends
+distinguish senders by resource.
+"""
+
+import mmap
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from opentelemetry import context, metrics, trace
+
+from orch_core import telemetry, telemetry_sampling
+from orch_core.tapped_meter import Recorder
+from orch_core.telemetry import PastSpan, Sender, Speakers, WorkerInstruments
+from orch_runtime.agent.report.step_spans import Piece, alone, clock_offset_ns, cut, lasted, spans_of, traced
+from orch_runtime.local.step_journal import Reader, StepRecord
+from orch_runtime.local.telemetry_ring import RingReader
+
+PHASE = "orch.phase"
+SLOW = 1.25  # a worker whose passes take this many times the median of its host is traced even if it is not sampled
+
+
+@dataclass(slots=True, weakref_slot=True)
+class SharedJournal:
+    """The memory that one worker writes, and what its agent knows about that worker."""
+
+    memory: mmap.mmap
+    sender: Sender | None = None  # None until the worker's process has started
+    died: int | None = None  # time.perf_counter_ns()
+
+
+@dataclass(slots=True, eq=False)
+class _Journal:
+    """One export's position in a worker's journal, and its instruments for that worker."""
+
+    shared: SharedJournal
+    reader: Reader
+    ring: RingReader | None = None
+    has_backlog: bool = False  # the ring may hold values from before this export began
+    meter: metrics.Meter | None = None
+    instruments: WorkerInstruments | None = None
+    recorders: dict[str, Recorder] = field(default_factory=dict)  # for the values in the ring
+
+
+class JournalExport:
+    """A reader of all journals of a host. One thread calls `drain`, and any thread may call `add`.
+
+    `includes_ring` adds the workers' own spans and values, for a receiver to which the workers do not send them.
+    """
+
+    def __init__(self, job: str, started_at: float, *, includes_ring: bool) -> None:
+        self._job = job
+        self._started_at = started_at
+        self._includes_ring = includes_ring
+        self._journals: list[_Journal] = []
+
+    def add(self, shared: SharedJournal, *, has_backlog: bool = False) -> None:
+        """Begin to read a journal. The steps in a backlog are skipped, because they would look like a burst."""
+        reader = Reader(shared.memory)
+        if has_backlog:
+            reader.skip()
+        ring = RingReader(shared.memory) if self._includes_ring else None
+        self._journals.append(_Journal(shared, reader, ring, has_backlog))
+
+    def drain(self, speakers: Speakers) -> list[PastSpan]:
+        """Record metrics for the steps journaled since the last call, return their spans, and drop ended journals."""
+        records: list[tuple[_Journal, Sender, list[StepRecord]]] = []
+        exited: list[Sender] = []
+        for journal in self._journals.copy():
+            died = journal.shared.died  # read once, because the agent's loop may set it
+            sender = journal.shared.sender
+            if died is not None:
+                self._journals.remove(journal)
+            if sender is None:
+                continue
+            records.append((journal, sender, self._take(journal, died)))
+            if died is not None:
+                exited.append(sender)
+        try:
+            return self._export(records, speakers)
+        finally:
+            for sender in exited:
+                speakers.forget(sender)
+
+    def _take(self, journal: _Journal, died: int | None) -> list[StepRecord]:
+        lost = journal.reader.lost
+        steps = journal.reader.take() if died is None else journal.reader.take_rest(died)
+        telemetry.count_dropped_steps(journal.reader.lost - lost)
+        return steps
+
+    def _export(
+        self, records: Sequence[tuple[_Journal, Sender, list[StepRecord]]], speakers: Speakers
+    ) -> list[PastSpan]:
+        """Record metrics for all completed steps, and return spans for the sampled ones.
+
+        The same step numbers are sampled for every worker. In a large job, a worker that is not sampled has spans only
+        for the step in which it died, and while it is slow.
+        """
+        for journal, _, _ in records:
+            telemetry_sampling.record_job_size(journal.reader.view[1])
+        slow = _slow_worker(records)
+        numbers = traced([one for _, _, steps in records for one in steps], len(records))
+        offset_ns = clock_offset_ns()
+        spans: list[PastSpan] = []
+        for journal, sender, steps in records:
+            if journal.instruments is None:
+                journal.meter = speakers.meter_for(sender)
+                journal.instruments = WorkerInstruments(journal.meter)
+            spans += _read_ring(journal, sender)
+            whole: list[tuple[StepRecord, list[Piece]]] = []
+            logging = alone(steps)
+            is_sampled = telemetry_sampling.is_sampled(sender.worker)
+            for one in steps:
+                pieces = cut(one)
+                is_traced = one.step in numbers and (is_sampled or one.cut_off or sender == slow)
+                if is_traced or one.step in logging:
+                    spans += spans_of(one, pieces if is_traced else (), self._trace_of(one), offset_ns, sender)
+                if not one.cut_off:
+                    whole.append((one, pieces))
+            if whole:
+                _count_own([one for one, _ in whole], journal.instruments)
+            if is_sampled:
+                self._count(whole, numbers, journal.instruments)
+            _record_view(journal.reader.view, journal.instruments, is_sampled=is_sampled)
+        return spans
+
+    def _count(
+        self, records: Sequence[tuple[StepRecord, Sequence[Piece]]], numbers: set[int], instruments: WorkerInstruments
+    ) -> None:
+        """Record one worker's step metrics. The slowest traced step becomes an exemplar that links to its trace."""
+        if not records:
+            return
+        slowest = max((one for one, _ in records if one.step in numbers), key=lasted, default=None)
+        spent: dict[str, int] = {}
+        for one, pieces in records:
+            synced = 0
+            for phase, begin, end in pieces:
+                spent[phase] = spent.get(phase, 0) + end - begin
+                if phase in (telemetry.SYNC, telemetry.WAIT):
+                    synced += end - begin
+            carrier = _carrier(self._trace_of(one)) if one is slowest else None
+            instruments.step_duration.record(lasted(one) / 1e9, context=carrier)
+            instruments.sync_duration.record(synced / 1e9, context=carrier)
+        for phase, passed in spent.items():
+            instruments.phase_time.add(passed / 1e9, {PHASE: phase})
+        newest = records[-1][0]
+        instruments.step_number.set(newest.step + 1)
+
+    def _trace_of(self, records: StepRecord) -> telemetry.Trace:
+        return telemetry.trace_of(telemetry.STEP, self._job, self._started_at, records.step)
+
+
+def _read_ring(journal: _Journal, sender: Sender) -> list[PastSpan]:
+    """Record the values that a worker has left in its ring, and return its spans.
+
+    Values have no timestamps. Only the gauges of a backlog are recorded, so that an old failure raises no alert.
+    """
+    if journal.ring is None or journal.meter is None:
+        return []
+    spans = []
+    for record in journal.ring.take():
+        if isinstance(record, PastSpan):
+            spans.append(record._replace(sender=sender))
+            continue
+        metric = telemetry.METRICS[record.name]
+        if metric.name not in journal.recorders:
+            journal.recorders[metric.name] = metric.recorder(journal.meter)
+        if metric.kind == "gauge" or not journal.has_backlog:
+            journal.recorders[metric.name](record.value, record.attributes, None)
+    journal.has_backlog = False
+    return spans
+
+
+def _carrier(its: telemetry.Trace) -> context.Context:
+    at = trace.SpanContext(its.id, its.root, is_remote=False, trace_flags=trace.TraceFlags(1))
+    return trace.set_span_in_context(trace.NonRecordingSpan(at), context.Context())
+
+
+def _slow_worker(records: Sequence[tuple[_Journal, Sender, list[StepRecord]]]) -> Sender | None:
+    """Return the worker with the longest passes if they are much longer than usual on this host, or else None."""
+    passes = {sender: steps[-1].pass_s for _, sender, steps in records if steps and steps[-1].pass_s}
+    slowest = max(passes, key=passes.__getitem__, default=None)
+    return slowest if slowest and passes[slowest] > SLOW * statistics.median_low(passes.values()) else None
+
+
+def _count_own(records: Sequence[StepRecord], instruments: WorkerInstruments) -> None:
+    """Update the metrics that differ between workers, once per export instead of once per step."""
+    newest = records[-1]
+    instruments.train_samples.add(sum(one.samples for one in records))
+    instruments.sync_bytes.add(sum(one.bytes_sent for one in records))
+    if newest.leads and newest.loss is not None:  # all workers have the same value, so only one reports it
+        instruments.train_loss.set(newest.loss)
+    if newest.pass_s:
+        instruments.pass_duration.set(newest.pass_s)
+
+
+def _record_view(view: tuple[int, int], instruments: WorkerInstruments, *, is_sampled: bool) -> None:
+    """Set the gauges for a worker's view number and size. This runs at every export, even if no step has finished."""
+    number, members = view
+    if number:
+        instruments.view.number.set(number)
+    if number and is_sampled:
+        instruments.view.members.set(members)

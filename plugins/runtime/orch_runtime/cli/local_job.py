@@ -1,0 +1,128 @@
+"""The defaults with which `orch coordinator`, `orch worker` and `orch dashboard` find each other on one machine.
+
+In this *short form*, the coordinator chooses its loopback ports and the token. It writes them into its ``job.json``,
+which only its user can read, and the other commands take them from there.
+"""
+
+import contextlib
+import os
+import secrets
+import socket
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.contracts.job import CoordinatorAddress, JobFile
+from orch_runtime.agent import folder
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.output import resume_command
+
+COORDINATOR = CoordinatorId("c0")
+PATIENCE_S = 600.0  # of a worker that was started before its coordinator
+POLL_S = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Identity:
+    """The name, coordinators and token of a job that is started by hand."""
+
+    name: str
+    replicas: tuple[CoordinatorAddress, ...]
+    token: str
+
+
+@contextlib.contextmanager
+def identity(root: Path, options: RunOptions, token: str, *, resumes: bool) -> Iterator[Identity]:
+    """Choose the identity of a coordinator in the short form, and reserve its ports during the block.
+
+    A coordinator that is started again while its workers still run takes its earlier identity, so that they find it.
+    An empty `token` asks for a random one.
+    """
+    from orch_core.network import links
+
+    name = options.job
+    for path, job in _coordinator_folders(root):
+        if not job.is_short_form or options.job not in (None, job.job):
+            continue
+        is_same_command = job.again == resume_command.resumed("coordinator", options, job.job)
+        if (options.job or is_same_command) and not folder.is_living(path) and folder.living_agents(root, job.job):
+            yield Identity(job.job, job.coordinators, job.token)
+            return
+        if resumes and name is None and job.spec.script == options.asked.script:
+            name = job.job
+    any_port = joined(folder.HOST, 0)
+    with links.reserve(any_port) as for_clients, links.reserve(any_port) as for_peers:
+        replica = CoordinatorAddress(COORDINATOR, joined(*for_clients.getsockname()), joined(*for_peers.getsockname()))
+        name = name or folder.made_up_name(options.asked.script)
+        yield Identity(name, (replica,), token or secrets.token_hex(16))
+
+
+def await_coordinator(root: Path, name: str | None) -> Path:
+    """Wait for a running `orch coordinator` of the job `name`, or of any job, and return its folder.
+
+    Raises ConfigurationError if several jobs qualify, or if none does within PATIENCE_S.
+    """
+    deadline = time.monotonic() + PATIENCE_S
+    command = f"`orch coordinator{f' --job {name}' if name else ''} SCRIPT`"
+    has_explained = False
+    while time.monotonic() < deadline:
+        running = {
+            job.job: path
+            for path, job in _coordinator_folders(root)
+            if name in (None, job.job) and folder.is_living(path) and _is_listening(job)
+        }
+        folder.refuse_several(list(running))
+        if running:
+            return running.popitem()[1]
+        if not has_explained:
+            has_explained = True
+            click.echo(f"orch: waiting for {command} in {os.getcwd()}; for one on another host, give --join", err=True)
+            if others := [path.name for path in folder.living(root) if "@" not in path.name]:
+                click.echo(f"orch: job {others[0]} starts its own workers: enlarge it with orch scale", err=True)
+        time.sleep(POLL_S)
+    raise ConfigurationError(f"no coordinator has started in {root}: run {command} first, or give --join HOST:PORT")
+
+
+def dashboard_folder(root: Path, name: str | None) -> Path:
+    """Return the folder in which `orch dashboard` keeps the files of the job `name`, or of the default job.
+
+    Raises ConfigurationError if there is no job, or if a job in the short form runs beside others and `name` is None.
+    """
+    running = folder.living(root)
+    if name is None and any(map(coordinator_of, running)):
+        folder.refuse_several([folder.job_of(path) for path in running])
+    path = folder.to_show(root, name)
+    return coordinator_of(path) or path
+
+
+def coordinator_of(path: Path) -> Path | None:
+    """Return the coordinator's folder if `path` belongs to a job in the short form, whose workers come and go."""
+    coordinator = path.with_name(f"{folder.job_of(path)}@{COORDINATOR}")
+    with contextlib.suppress(ConfigurationError):
+        if "@" in path.name and folder.read_description(coordinator).is_short_form:
+            return coordinator
+    return None
+
+
+def _coordinator_folders(root: Path) -> list[tuple[Path, JobFile]]:
+    """Return the folders and descriptions of all `orch coordinator` commands, newest first."""
+    found = []
+    for path in folder.newest_first(root):
+        with contextlib.suppress(ConfigurationError):
+            if "@" in path.name and not (job := folder.read_description(path)).agent_pid:
+                found.append((path, job))
+    return found
+
+
+def _is_listening(job: JobFile) -> bool:
+    """Return whether a coordinator accepts connections. Until then, its description may be that of an earlier run."""
+    for coordinator in job.coordinators:
+        with contextlib.suppress(OSError), socket.create_connection(split(coordinator.address), timeout=1.0):
+            return True
+    return False

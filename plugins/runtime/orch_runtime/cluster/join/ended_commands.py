@@ -1,0 +1,55 @@
+"""The detection of `orch worker` commands that have ended on the coordinator's machine.
+
+A worker dies with its command, so nobody is left to report the death. The leader would notice the silence only after
+seconds, and would wait forever for the last worker, which might still be training behind a partition. On one machine,
+the release of the command's folder lock is proof of the death.
+"""
+
+import logging
+import threading
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import OrchError, Unreachable
+from orch_core.contracts.ids import WorkerId
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent import folder
+from orch_runtime.rpc import client
+
+ANSWER_S = 2.0
+
+logger = logging.getLogger(__name__)
+
+
+class EndedCommands:
+    """A watcher that does what `orch evict --dead` does, for each member whose agent's folder in `root` is unlocked."""
+
+    def __init__(self, job: JobFile, root: Path) -> None:
+        self._job = job
+        self._root = root
+        self._members: frozenset[WorkerId] = frozenset()
+        self._watched: set[WorkerId] = set()
+
+    def look(self, state: ClusterState | None) -> None:
+        """Start to watch the new members of `state`."""
+        if state is None:
+            return
+        self._members = frozenset(() if state.status.final else state.living_members)
+        for slot in state.places:
+            if slot.worker in self._members and slot.worker not in self._watched:
+                self._watched.add(slot.worker)
+                threading.Thread(target=self._watch, args=(slot.worker, slot.host), name="watch", daemon=True).start()
+
+    def _watch(self, worker: WorkerId, agent_name: str) -> None:
+        job = self._job
+        addresses = [replica.address for replica in job.coordinators]
+        path = self._root / f"{job.job}@{agent_name}"
+        try:
+            folder.await_release(path)
+            # An agent of the same name may run in another directory, and have left this folder in an earlier run.
+            if worker in self._members and (path / folder.LOGS / f"{worker}.out").exists():
+                client.command(addresses, job.token, "evict", {"worker": worker}, ANSWER_S, job.tls_token)
+        except Unreachable:
+            self._watched.discard(worker)  # the next look tries again
+        except (OrchError, OSError) as error:
+            logger.info("event=command-not-watched worker=%s why=%r", worker, str(error))

@@ -1,0 +1,125 @@
+"""What an agent that was started by hand does when all of the job's worker slots are taken."""
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import OrchError, Unreachable
+from orch_runtime.agent import folder
+from orch_runtime.agent.report.display_interface import JobSnapshot
+from orch_runtime.history.wording import counted
+from orch_runtime.protocol.leader.views import START_PATIENCE_S
+from orch_runtime.rpc import client
+
+RETRY_S = 0.3
+
+
+class LocalJob:
+    """A job whose coordinator has the folder `path` on this machine, as a new `orch worker` command sees it.
+
+    New commands take turns, from their first offer until they have a slot or have enlarged the job. So none of them can
+    get the slot that another one has just added. The constructor waits for this command's turn.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._job = folder.read_description(path)
+        self._addresses = [replica.address for replica in self._job.coordinators]
+        self._turn = ExitStack()
+        self._turn.enter_context(folder.collecting(path))
+
+    def end_turn(self) -> None:
+        self._turn.close()
+
+    def enlarge(self, name: str) -> int | None:
+        """Add a worker for the agent `name`, and return the job's new size. Return None if a slot is vacant."""
+        status = client.inspect(self._addresses, self._job.token, self._job.tls_token)
+        # The leader lists a killed command for some more seconds, but that command's folder is unlocked at once.
+        others = [host for host in status.get("hosts", ()) if host["name"] != name]
+        filled = sum(host["workers"] for host in others if not self._has_ended(host["name"]))
+        wanted: int = status.get("wanted") or 0
+        if status["stale"] or filled < wanted + self._job.spec.servers:
+            return None
+        arguments = {"workers": str(wanted + 1)}
+        client.command(self._addresses, self._job.token, "scale", arguments, tls_token=self._job.tls_token)
+        return wanted + 1
+
+    def _has_ended(self, agent_name: str) -> bool:
+        path = self._path.with_name(f"{self._job.job}@{agent_name}")
+        return path.exists() and not folder.is_living(path)
+
+
+class SpareAgent:
+    """A viewer of the agent `name` that acts until the agent gets its first slot.
+
+    It says what the agent waits for. Given a `local` job, it enlarges that job instead. It does so only once, and
+    therefore never undoes a later `orch scale`.
+    """
+
+    def __init__(self, name: str, announce: Callable[[str], None], local: LocalJob | None) -> None:
+        self._name = name
+        self._announce = announce
+        self._local = local
+        self._is_done = False
+        self._next_try_at = 0.0
+
+    def look(self, snapshot: JobSnapshot) -> None:
+        state = snapshot.cluster_state
+        progress = snapshot.progress
+        if self._is_done or state is None or progress is None or time.monotonic() < self._next_try_at:
+            return
+        own = next((agent for agent in progress.agents if agent.host == self._name), None)
+        if own is None:
+            return
+        if own.workers and progress.unhosted and state.view is None:
+            self._announce(
+                f"waiting for {counted(progress.unhosted, 'more worker')}; after {START_PATIENCE_S:.0f} s, training "
+                f"may begin with those that are ready"
+            )
+        if own.workers or not own.room or state.is_ending or snapshot.stopping:
+            self._finish()
+        elif progress.unhosted:
+            return
+        elif self._local is None:
+            self._finish()
+            self._announce(
+                f"the job has its {counted(state.wanted, 'worker')}, so this host waits to replace one; to add it "
+                f"instead: orch scale {state.wanted + own.room} --job {state.job.name}"
+            )
+        else:
+            self._next_try_at = math.inf
+            threading.Thread(target=self._enlarge, args=(self._local, state), name="enlarge", daemon=True).start()
+
+    def _enlarge(self, local: LocalJob, state: ClusterState) -> None:
+        try:
+            if (workers := local.enlarge(self._name)) is not None:
+                self._finish()
+                growth = f"the job grows to {workers} workers, as with `orch scale {workers}`"
+                self._announce(f"{growth}: {_shards(state, workers)}")
+        except Unreachable:
+            pass  # the agent reports a missing leader
+        except (OrchError, OSError) as error:
+            self._finish()
+            self._announce(f"the job cannot grow ({error}), so this worker waits to replace another")
+        self._next_try_at = time.monotonic() + RETRY_S
+
+    def _finish(self) -> None:
+        self._is_done = True
+        if self._local is not None:
+            self._local.end_turn()
+
+
+def _shards(state: ClusterState, workers: int) -> str:
+    """Describe what a job's growth to `workers` workers means for its shards and its result."""
+    if not state.job.fixed_shards:
+        return (
+            f"each batch keeps its size and is now split into {workers} shards, so the weights will differ slightly "
+            f"from those of a job that did not grow (--shards N prevents that)"
+        )
+    shards = state.job.shards if state.cut is None else state.cut.shards
+    kept = f"each batch keeps its {counted(shards, 'shard')}, so the weights do not change"
+    return kept if workers <= shards else f"{kept}, but only {shards} of the workers can compute at a time"

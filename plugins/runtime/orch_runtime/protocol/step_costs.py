@@ -1,0 +1,201 @@
+"""The insights about a job's speed: what a step spends its time on besides computing gradients, largest cost first.
+
+All workers end a step together, so a step takes as long as its *busiest* worker needs, which is the one that waits
+least in the exchange. Each cost is a share of that worker's time. Removing a share s makes the job at most s / (1 - s)
+faster (Amdahl's law).
+
+The times are those of the script's thread. An accelerator runs ahead of that thread's clock, and the exchange waits for
+it. So there the exchange counts as computing, unless the workers have timed it separately and found it slow.
+"""
+
+import math
+import statistics
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import WorkerId, is_server, slot_and_incarnation
+from orch_core.contracts.insight import Insight
+from orch_runtime.messages.status import Progress, WorkerProgress
+from orch_runtime.messages.step_profile import StepProfile
+
+NOTABLE_SHARE = 0.15  # a smaller cost is named only if it is the largest
+EFFICIENT_SHARE = 0.75  # of a step, spent on computing gradients
+STRAGGLER_RATIO = 1.25  # of a pass, to the median of the other workers
+SHORT_PASS_MS = 5.0  # shorter passes differ by chance
+SHORT_LOAD_MS = 2.0  # a loader process needs about as long to hand a batch over
+SHORT_EXCHANGE_MS = 10.0  # a shorter exchange consists of latency, which compression does not reduce
+UNCOMPRESSED = ("allreduce", "paramserver")
+LARGER_BATCH = "a larger batch, so that fewer steps cover the same samples"
+
+
+def is_measured(progress: Progress) -> bool:
+    """Return whether all training workers have reported a profile."""
+    members = _members(progress)
+    return bool(members) and all(row.profile is not None and row.profile.step_ms > 0 for row in members)
+
+
+def insights(cluster_state: ClusterState, progress: Progress | None) -> list[Insight]:
+    """Return the job's notable costs, or one insight that it is efficient. Return none if nothing is measured yet."""
+    if progress is None or not is_measured(progress):
+        return []
+    machines = {agent.host: agent.machine for agent in progress.agents}  # each `orch worker` has a host name of its own
+    members = [replace(row, host=machines.get(row.host) or row.host) for row in _members(progress)]
+    return _Analysis(cluster_state, members).insights()
+
+
+class _Analysis:
+    """The costs of one set of profiles."""
+
+    def __init__(self, cluster_state: ClusterState, members: list[WorkerProgress]) -> None:
+        self._job = cluster_state.job
+        self._members = members
+        self._profiles: dict[WorkerId, StepProfile] = {row.id: row.profile for row in members if row.profile}
+        busiest = min(self._profiles.values(), key=lambda profile: profile.sync_ms)
+        self._is_exchange_timed = bool(busiest.cores) or cluster_state.has_slow_exchange
+        if not self._is_exchange_timed:
+            busiest = replace(busiest, passes_ms=busiest.passes_ms + busiest.sync_ms, sync_ms=0.0)
+        self._busiest = busiest
+
+    def insights(self) -> list[Insight]:
+        crowded = sorted(self._crowded_hosts(), key=_share)[-1:]
+        # Workers that share a core look slow and wait for each other, so those findings would only repeat that one.
+        waiting = crowded or [*self._straggler(), self._exchange()]
+        costs = [*waiting, *self._idle_workers(), *self._script_costs()]
+        costs.sort(key=_share, reverse=True)
+        notable = [cost for cost in costs if _share(cost) >= NOTABLE_SHARE or cost.kind == "idle-workers"]
+        computing = self._busiest.passes_ms / self._busiest.step_ms
+        if notable or computing < EFFICIENT_SHARE:
+            return [cost for cost in costs if cost in notable or cost is costs[0]]
+        largest = costs[0]
+        title = "The job is efficient" if self._is_exchange_timed else "The accelerators rarely wait for the script"
+        work = "computing gradients" if self._is_exchange_timed else "computing and exchanging gradients"
+        evidence = f"{work} takes {computing:.0%} of the time; as the largest other cost, {largest.evidence}"
+        action = f"no change is needed; against that cost, {largest.action}"
+        return [Insight("efficient", "job", "info", title, evidence, largest.gain, action, largest.figures)]
+
+    def _script_costs(self) -> Iterator[Insight]:
+        busiest = self._busiest
+        loaders = "num_workers=2 or more for the loader, or a cheaper transform in the data set"
+        yield self._cost(
+            "input-bound",
+            "Steps wait for data",
+            "loading the samples",
+            busiest.data_ms,
+            loaders if busiest.data_ms > SHORT_LOAD_MS else "a data set that reads whole batches with __getitems__",
+        )
+        yield self._cost(
+            "optimizer-bound",
+            "The optimizer step takes long",
+            "the loop's code outside the forward and backward passes, such as optimizer.step() and logging,",
+            busiest.optimizer_ms,
+            f"fused=True for the optimizer, less work after backward(), or {LARGER_BATCH}",
+        )
+        # A checkpoint is skipped while the last one is being written, so a somewhat longer interval may change nothing.
+        interval_s = self._job.checkpoint_every_steps * busiest.step_ms / 1000 or self._job.checkpoint_every_s
+        interval = f"{max(1, math.ceil(10 * interval_s / 60))}m"
+        yield self._cost(
+            "checkpoint-bound",
+            "Checkpoints slow training down",
+            "copying and writing the state",
+            max(profile.checkpoint_ms + profile.writer_wait_ms for profile in self._profiles.values()),
+            f"fewer checkpoints, such as --checkpoint-every {interval}; a dead worker costs no step either way",
+        )
+        yield self._cost(
+            "between-steps",
+            "The script is busy between its steps",
+            "the work between two steps, such as evaluating, saving or fetching the next batch,",
+            busiest.between_ms,
+            "rarer evaluations and saves, or loader processes; `orch stacks` shows what the workers are doing",
+        )
+
+    def _exchange(self) -> Insight:
+        sync_ms = self._busiest.sync_ms
+        crosses_network = len({row.host for row in self._members}) > 1
+        can_compress = crosses_network and self._job.sync in UNCOMPRESSED and sync_ms > SHORT_EXCHANGE_MS
+        action = f"{LARGER_BATCH}, or compression with --sync quantized" if can_compress else LARGER_BATCH
+        doing = "exchanging" if len(self._members) > 1 else "collecting"
+        title = f"{doing.capitalize()} gradients takes long"
+        return self._cost("communication-bound", title, f"{doing} the gradients", sync_ms, action)
+
+    def _straggler(self) -> Iterator[Insight]:
+        working = [row for row in self._members if row.pass_ms and self._profiles[row.id].has_samples]
+        if len(working) < 2:
+            return
+        *others, slowest = sorted(working, key=lambda row: row.pass_ms)
+        usual_ms = statistics.median(row.pass_ms for row in others)
+        if slowest.pass_ms < max(SHORT_PASS_MS, STRAGGLER_RATIO * usual_ms):
+            return
+        even_passes = math.ceil(sum(len(row.shards) for row in working) / len(working))
+        lost_ms = self._busiest.data_ms + self._busiest.passes_ms - even_passes * usual_ms
+        slot, _ = slot_and_incarnation(slowest.id)
+        cost = self._cost(
+            "straggler",
+            f"{slowest.id} is slower than the others",
+            f"waiting for {slowest.id}, whose passes are {slowest.pass_ms / usual_ms:.1f} times as long as usual,",
+            max(0.0, lost_ms),
+            f"ending other programs on {slowest.host}, or `orch drain {slot} --replace`",
+        )
+        yield replace(cost, subject=slowest.id)
+
+    def _idle_workers(self) -> Iterator[Insight]:
+        workers = len(self._members)
+        idle = sum(not profile.has_samples for profile in self._profiles.values())
+        if not 0 < idle < workers:
+            return
+        has_few_shards = sum(len(row.shards) for row in self._members) < workers
+        more_work = f"--shards {workers}" if has_few_shards else "a batch with work for every worker"
+        yield self._cost(
+            "idle-workers",
+            f"{idle} of {workers} workers {'has' if idle == 1 else 'have'} nothing to compute",
+            "the work that idle workers could take over",
+            (self._busiest.data_ms + self._busiest.passes_ms) * idle / workers,
+            f"{more_work}, or `orch scale {workers - idle}` for the same speed with fewer workers",
+        )
+
+    def _crowded_hosts(self) -> Iterator[Insight]:
+        """Yield the hosts with more workers than cores. Each worker may have its own core, so they must also wait."""
+        by_host = defaultdict(list)
+        for row in self._members:
+            by_host[row.host].append(self._profiles[row.id])
+        for host, profiles in by_host.items():
+            cores = max(profile.cores for profile in profiles)
+            fitting = max(1, int(cores) // (self._job.threads * self._job.procs_per_worker))
+            waited_ms = statistics.fmean(profile.core_wait_ms for profile in profiles)
+            if not cores or len(profiles) <= fitting or waited_ms < NOTABLE_SHARE * self._busiest.step_ms:
+                continue
+            cost = self._cost(
+                "oversubscribed",
+                f"{host} has more workers than cores",
+                f"waiting, while {len(profiles)} workers share {cores:g} core{'' if cores == 1 else 's'},",
+                max(waited_ms, self._busiest.sync_ms),
+                f"more cores, or fewer workers: `orch scale {len(self._members) - len(profiles) + fitting}`",
+            )
+            yield replace(cost, subject=host)
+
+    def _cost(self, kind: str, title: str, activity: str, cost_ms: float, action: str) -> Insight:
+        step_ms = self._busiest.step_ms
+        share = min(cost_ms / step_ms, 0.999)
+        gain = share / (1 - share)
+        bound = f"at most {gain:.0%} more samples/s" if gain < 1 else f"at most {1 + gain:.1f} times the samples/s"
+        if LARGER_BATCH in action:  # that also reduces other costs per sample
+            bound += " from this cost alone"
+        return Insight(
+            kind,
+            "job",
+            "warning" if share >= 0.5 else "info",
+            title,
+            f"{activity} takes {share:.0%} of the time ({cost_ms:,.1f} of {step_ms:,.1f} ms per step)",
+            bound,
+            action,
+            {"share": round(share, 4), "gain": round(gain, 4), "step_s": round(step_ms / 1000, 6)},
+        )
+
+
+def _members(progress: Progress) -> list[WorkerProgress]:
+    return [row for row in progress.workers if row.state == "member" and not is_server(row.id)]
+
+
+def _share(cost: Insight) -> float:
+    return cost.figures["share"]

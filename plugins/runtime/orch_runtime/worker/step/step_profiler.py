@@ -1,0 +1,90 @@
+"""The long-term means of a worker's step times, from which the job's insights are derived.
+
+The `Stopwatch` adds an interval every few seconds, so a single step costs nothing here.
+"""
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from orch_core import cgroups
+from orch_runtime.messages.step_profile import StepProfile
+
+INTERVALS_KEPT = 90  # at least three minutes, which include several checkpoints
+LEAST_INTERVALS = 3
+
+
+class Conditions(NamedTuple):
+    """What the profiler needs to know about its worker at the end of an interval."""
+
+    setup: object  # the members and the shard count; steps with different ones cannot be averaged
+    checkpoints_s: float  # the total time for which checkpoints have paused the script
+    writing_s: float  # the total processor time of the thread that writes them
+    is_on_cpu: bool
+
+
+class StepProfiler:
+    """A sliding window over a worker's steps. Only the script's thread may use it.
+
+    `report` gets the new profile after each interval, or None if too little has been measured.
+    """
+
+    def __init__(self, conditions: Callable[[], Conditions], report: Callable[[StepProfile | None], None]) -> None:
+        self._conditions = conditions
+        self._report = report
+        self._intervals: deque[Counter[str]] = deque()
+        self._window = Counter[str]()  # the sum of `_intervals`
+        self._clocks_ns = Counter[str]()
+        self._setup: object = None
+        self._cores = 0.0
+
+    def add(self, phases_ns: Mapping[str, int], steps: int, samples: int) -> None:
+        """Add the total time of each phase in the steps since the last call."""
+        conditions = self._conditions()
+        clocks_ns = Counter(
+            wall=time.perf_counter_ns(),
+            checkpoint=round(1e9 * conditions.checkpoints_s),
+            writing=round(1e9 * conditions.writing_s),
+            core_wait=_core_wait_ns(),
+        )
+        interval = clocks_ns - self._clocks_ns + Counter(phases_ns) + Counter(steps=steps, samples=samples)
+        self._clocks_ns = clocks_ns
+        if conditions.setup != self._setup:  # this interval has the first step or a recovery, so it is left out too
+            self._setup = conditions.setup
+            self._cores = cgroups.cpus() if conditions.is_on_cpu else 0.0
+            self._intervals.clear()
+            self._window.clear()
+        else:
+            self._intervals.append(interval)
+            self._window += interval
+        if len(self._intervals) > INTERVALS_KEPT:
+            self._window -= self._intervals.popleft()
+        self._report(self._profile() if len(self._intervals) >= LEAST_INTERVALS else None)
+
+    def _profile(self) -> StepProfile:
+        def mean_ms(*names: str) -> float:
+            return round(sum(self._window[name] for name in names) / self._window["steps"] / 1e6, 3)
+
+        explained_ms = mean_ms("data", "forward", "backward", "sync", "optimizer", "checkpoint")
+        return StepProfile(
+            data_ms=mean_ms("data"),
+            passes_ms=mean_ms("forward", "backward"),
+            sync_ms=mean_ms("sync"),
+            optimizer_ms=mean_ms("optimizer"),
+            checkpoint_ms=mean_ms("checkpoint"),
+            between_ms=round(max(0.0, mean_ms("wall") - explained_ms), 3),
+            core_wait_ms=mean_ms("core_wait"),
+            writer_wait_ms=min(mean_ms("core_wait"), mean_ms("writing")),
+            has_samples=self._window["samples"] > 0,
+            cores=self._cores,
+        )
+
+
+def _core_wait_ns() -> int:
+    """Return the total time that this thread has waited in the scheduler's queue, or 0 if the kernel does not tell."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_text().split()[1])
+    except (OSError, IndexError, ValueError):
+        return 0

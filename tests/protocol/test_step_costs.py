@@ -1,0 +1,82 @@
+"""Tests of the insights that the workers' step profiles lead to."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.job import JobSpec
+from orch_runtime.messages.status import AgentProgress, Progress, WorkerProgress
+from orch_runtime.messages.step_profile import StepProfile
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.protocol.step_costs import insights
+
+STATE = initial_cluster_state(JobSpec(name="job", script="train.py", workers=2, shards=2, seed=7), 0.0)
+USUAL = StepProfile(passes_ms=40.0, cores=8)
+
+
+def advice(*profiles):
+    rows = []
+    for number, profile in enumerate(profiles):
+        shards = (number,) if profile and profile.has_samples else ()
+        pass_ms = profile.passes_ms if profile else 0.0
+        rows.append(
+            WorkerProgress(f"w{number}.1", 1, f"a-{number}", "member", shards, 9, pass_ms=pass_ms, profile=profile)
+        )
+    agents = tuple(AgentProgress(row.host, 1, 1, machine="a") for row in rows)
+    return insights(STATE, Progress(workers=tuple(rows), agents=agents))
+
+
+@pytest.mark.parametrize(
+    ("phase", "kind"),
+    [
+        ("data_ms", "input-bound"),
+        ("sync_ms", "communication-bound"),
+        ("optimizer_ms", "optimizer-bound"),
+        ("checkpoint_ms", "checkpoint-bound"),
+        ("between_ms", "between-steps"),
+    ],
+)
+def test_the_largest_cost_is_named_with_its_share_and_the_most_that_it_could_gain(phase, kind):
+    profile = replace(USUAL, **{phase: 60.0})
+    [found] = advice(profile, profile)
+    assert found.kind == kind
+    assert found.gain.startswith("at most 2.5 times the samples/s")
+    assert "60% of the time" in found.evidence
+    assert found.calls_for_change
+
+
+def test_an_efficient_job_is_told_so_and_still_learns_its_largest_cost():
+    [found] = advice(replace(USUAL, data_ms=2.0, optimizer_ms=1.0))
+    assert found.title == "The job is efficient"
+    assert "loading the samples takes 5%" in found.evidence
+    assert not found.calls_for_change
+
+
+def test_waiting_for_a_straggler_is_not_taken_for_a_slow_exchange():
+    [found] = advice(replace(USUAL, sync_ms=40.0), replace(USUAL, passes_ms=80.0))
+    assert (found.kind, found.subject, found.figures["gain"]) == ("straggler", "w1.1", 1.0)
+
+
+def test_a_worker_without_a_shard_is_reported():
+    [found] = advice(USUAL, USUAL, StepProfile(sync_ms=40.0, has_samples=False, cores=8))
+    assert found.title == "1 of 3 workers has nothing to compute"
+    assert "--shards 3" in found.action
+
+
+def test_more_workers_than_cores_are_reported_only_if_they_wait_for_one():
+    pinned = replace(USUAL, cores=1)
+    assert advice(pinned, pinned)[0].kind == "efficient"
+    assert advice(*[replace(pinned, core_wait_ms=20.0)] * 2)[0].kind == "oversubscribed"
+
+
+def test_waiting_for_an_accelerator_is_not_taken_for_a_slow_exchange():
+    assert advice(*[StepProfile(passes_ms=4.0, sync_ms=90.0)] * 2)[0].kind == "efficient"
+
+
+def test_there_is_no_advice_until_every_worker_is_measured():
+    assert advice(replace(USUAL, data_ms=100.0), None) == []
+
+
+def test_a_checkpoint_writer_that_takes_the_scripts_core_is_not_taken_for_a_slow_exchange():
+    disturbed = replace(USUAL, sync_ms=16.0, checkpoint_ms=6.0, core_wait_ms=20.0, writer_wait_ms=18.0)
+    assert advice(disturbed, disturbed)[0].kind == "checkpoint-bound"
