@@ -28,7 +28,7 @@ GIT = "git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=fals
 #: The README's script trains long enough for a person to kill a worker. Here it is short, and waits at a gate instead.
 EDITS = {
     "import torch\n": "import torch\nfrom orch_testing.gate import Gate\n",
-    "run.epochs(80)": "run.epochs(6)",
+    "run.epochs(12)": "run.epochs(6)",
     "60_000": "3750",
     "optimizer.step()\n": "optimizer.step()\n        Gate.from_environment(steps=150).wait(run.step)\n",
 }

@@ -82,7 +82,9 @@ class SeveralHosts:
         self._reserved += [links.reserve(joined(host, 0)) for _ in range(count)]
         return [int(port.getsockname()[1]) for port in self._reserved[-count:]]
 
-    def start_coordinators(self, host: str, count: int, *options: str, ports: Sequence[int] = ()) -> list[str]:
+    def start_coordinators(
+        self, host: str, count: int, *options: str, ports: Sequence[int] = (), wrapper: Sequence[str] = ()
+    ) -> list[str]:
         """Start coordinators c0, c1, ... and return the options with which agents join them.
 
         `ports` holds two ports per coordinator, from :meth:`reserve_ports`. By default new ones are reserved.
@@ -93,7 +95,7 @@ class SeveralHosts:
         which = [word for replica in named for word in ("--replica", replica)]
         given = ["--job", JOB, "--token-file", "token", "--workers", "3", "--seed", "7", *options]
         for i in range(count):
-            self.start(f"c{i}", "coordinator", "--id", f"c{i}", *which, *given, str(self.script))
+            self.start(f"c{i}", "coordinator", "--id", f"c{i}", *which, *given, str(self.script), wrapper=wrapper)
             if i == 0:
                 deadline = time.monotonic() + HANG_S
                 while not (self.folder / "token").exists() and time.monotonic() < deadline:

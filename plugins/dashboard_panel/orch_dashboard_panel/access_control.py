@@ -20,6 +20,7 @@ is random and is sent in the same ways. It is needed on loopback too, where a fo
 import hashlib
 import hmac
 import ipaddress
+import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -34,12 +35,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from orch_dashboard_panel.receiver import kind_of, refusal
 
 COOKIE = "orch_dashboard"
+COOKIES_KEPT = 10  # of other jobs; a browser sends all of them, and servers refuse a long header
 IS_OWNER = "orch.is_owner"  # a key in the ASGI scope
 OPEN_PATHS = frozenset({"/healthz"})
 PAGE_PATHS = frozenset({"/", "/ws", "/runs", "/runs/ws"})
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 OTLP_PREFIX = "/v1/"
-QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range"})  # a POST to these paths only reads
+#: A POST to these paths only reads.
+QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range", "/api/v1/labels", "/api/v1/series"})
 POLICY_VIOLATION = 1008
 LOCAL_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
 DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
@@ -124,7 +127,8 @@ class Guard:
         return self._has_any(headers, self._cookie_values)
 
     def _has_any(self, headers: Headers, tokens: Collection[str]) -> bool:
-        bearer, cookie = headers.get("authorization", "").removeprefix("Bearer "), _cookie(headers, self._cookie)
+        bearer = headers.get("authorization", "").removeprefix("Bearer ")
+        cookie = _cookies(headers).get(self._cookie, "")
         return _matches_any(bearer, tokens) or _matches_any(cookie, [self._cookie_values[token] for token in tokens])
 
     def _exchange_url_token(self, scope: Scope, headers: Headers) -> Response | None:
@@ -138,10 +142,15 @@ class Guard:
         rest = urlencode({key: values for key, values in query.items() if key != "token"}, doseq=True)
         path = "/" + scope["path"].lstrip("/")  # prevents an open redirect such as "//evil.example"
         answer = RedirectResponse(path + (f"?{rest}" if rest else ""), status_code=303)
+        cookie_path = None if path == "/" else "/"  # None: default to the page's path, under any proxy prefix
+        others = [name for name in _cookies(headers) if name.startswith(f"{COOKIE}_") and name != self._cookie]
+        for name in others[:-COOKIES_KEPT]:  # browsers send the oldest first
+            if re.fullmatch(rf"{COOKIE}_[0-9a-f]+", name):
+                answer.set_cookie(name, max_age=0, path=cookie_path)
         answer.set_cookie(
             self._cookie,
             self._cookie_values[query["token"][0]],
-            path=None if path == "/" else "/",  # None: default to the page's path, under any proxy prefix
+            path=cookie_path,
             secure=headers.get("x-forwarded-proto") == "https",
             httponly=True,
             samesite="lax",  # sent when following a link, but not with cross-site writes
@@ -218,13 +227,13 @@ def _query(scope: Scope) -> dict[str, list[str]]:
     return parse_qs(scope.get("query_string", b"").decode("latin-1"), keep_blank_values=True)
 
 
-def _cookie(headers: Headers, name: str) -> str:
-    """Return the value of the request's cookie `name`, or "" if it is absent.
+def _cookies(headers: Headers) -> dict[str, str]:
+    """Return the request's cookies by name.
 
     Browsers also send the cookies of other servers on this host. Starlette's parser is used because `http.cookies`
     would drop all cookies if one of them is malformed.
     """
-    return cookie_parser("; ".join(headers.getlist("cookie"))).get(name, "")
+    return cookie_parser("; ".join(headers.getlist("cookie")))
 
 
 def _matches_any(given: str, wanted: Collection[str]) -> bool:

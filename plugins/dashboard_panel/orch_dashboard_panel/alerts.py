@@ -19,9 +19,20 @@ import numpy as np
 from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.promql import Expression, QueryError, Row, evaluate
-from orch_dashboard_panel.promql.syntax import Matcher
-from orch_dashboard_panel.rules import SEVERITIES, AlertRule, Group, RecordingRule, Rule, RuleError, RuleFile, matcher
-from orch_dashboard_panel.store import Store
+from orch_dashboard_panel.promql.evaluate import select
+from orch_dashboard_panel.promql.syntax import Matcher, selectors_in
+from orch_dashboard_panel.rules import (
+    SEVERITIES,
+    AlertRule,
+    Group,
+    RecordingRule,
+    Rule,
+    RuleError,
+    RuleFile,
+    level_of,
+    matcher,
+)
+from orch_dashboard_panel.store import Series, Store
 
 ALERTS_LIMIT = 1000  # per rule
 SILENCES_LIMIT = 1000
@@ -190,10 +201,28 @@ class Alerts:
         alert = self._active[key]
         if alert.state is State.FIRING and now_s - alert.held_s < rule.keep_firing_for_s:
             return
+        if alert.state is State.FIRING and self._awaits_logged_value(rule, now_s):
+            return
         del self._active[key]
         if alert.state is State.FIRING:
             alert.state, alert.resolved_s = State.RESOLVED, now_s
             yield Transition(now_s, alert, State.RESOLVED)
+
+    def _awaits_logged_value(self, rule: AlertRule, now_s: float) -> bool:
+        """Return whether a rule reads a logged value that has not been reported lately, as while training pauses.
+
+        Only a new value can resolve its alert. Otherwise a long recovery would resolve the alert and raise it again.
+        """
+
+        def is_outdated(series: Series, range_s: float) -> bool:
+            return series.is_logged and now_s - series.ring.newest_s >= (range_s or series.stale_after_s)
+
+        with self._store.lock:
+            for selector in selectors_in(rule.expression):
+                found = select(self._store, selector.matchers)
+                if found and all(is_outdated(series, selector.range_s) for series in found):
+                    return True
+        return False
 
     # ---- across a restart
 
@@ -235,7 +264,7 @@ class Alerts:
     def active(self) -> list[Alert]:
         """The active alerts: firing before pending, then the most severe first."""
         alerts = self._active.values()
-        return sorted(alerts, key=lambda a: (a.state != State.FIRING, SEVERITIES.get(a.severity, 3), a.name))
+        return sorted(alerts, key=lambda a: (a.state != State.FIRING, SEVERITIES[level_of(a.severity)], a.name))
 
     def state_of(self, group: str, rule: str) -> State:
         """Return FIRING if any alert of the rule fires, else PENDING if any is pending, else INACTIVE."""

@@ -1,8 +1,9 @@
 """A background task that fills gaps in the dashboard's telemetry from the files in the job's folder.
 
 If the job sends no telemetry to this dashboard, all training curves (such as the loss) and events come from the folder.
-Otherwise the folder provides only the data from before the job was resumed, and values missing from the curves. Missing
-events of an ended job are added too, because a dashboard that was killed with its job could not save the last events.
+Otherwise the folder provides only the data from before the job was resumed or the dashboard attached, and values
+missing from the curves. Missing events of an ended job are added too, because a dashboard that was killed with its job
+could not save the last events.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from orch_dashboard_panel.dashboard_state import TICK_S, DashboardState
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
 
 POLL_S = 2.0
+ATTACHING_S = 3.0  # from the first telemetry of a coordinator until the agents send theirs
 # Each pair has the minimum seconds between two reads of the curves, and the maximum fraction of a core for reading.
 WITHOUT_TELEMETRY, WITH_VIEWERS, WITHOUT_VIEWERS = (POLL_S, 0.05), (10.0, 0.02), (30.0, 0.001)
 TELEMETRY_DELAY_S = 12.0  # newer points may still arrive as telemetry
@@ -50,7 +52,8 @@ async def _follow_curves(board: DashboardState) -> None:
     def load_curves(until_s: float) -> tuple[bool, float]:
         began = time.thread_time()
         curves = recorded_curves.read(board.job)
-        return recorded_curves.fill_gaps(board.store, curves, board.now_s, until_s), time.thread_time() - began
+        labels = (("job", "orch"), ("orch_job", board.job.name))
+        return recorded_curves.fill_gaps(board.store, curves, board.now_s, until_s, labels), time.thread_time() - began
 
     while not is_last:
         is_last, is_received = board.job.is_over, board.telemetry == "received"
@@ -68,8 +71,6 @@ async def _follow_curves(board: DashboardState) -> None:
 
 async def _follow_events(board: DashboardState) -> None:
     job, is_last, read = board.job, False, None
-    if board.telemetry == "received" and (job.earlier_runs or job.is_over):
-        await _add_events(board, math.inf if job.is_over else job.resumed_s)
     while not is_last and board.telemetry != "received":
         is_last = job.is_over
         newest = [event for event in job.status.get("events", ()) if event["kind"] != EventKind.CHECKPOINT]
@@ -77,6 +78,14 @@ async def _follow_events(board: DashboardState) -> None:
             read = newest
             await _add_events(board)
         await asyncio.sleep(POLL_S)
+    if is_last:
+        return
+    if board.intake.is_attached and not job.is_over:  # the events before the attachment were never sent
+        await asyncio.sleep(ATTACHING_S)
+    if board.intake.is_attached or job.is_over:
+        await _add_events(board)
+    elif job.earlier_runs:
+        await _add_events(board, job.resumed_s)
 
 
 async def _add_events(board: DashboardState, until_s: float = math.inf) -> None:
@@ -86,6 +95,7 @@ async def _add_events(board: DashboardState, until_s: float = math.inf) -> None:
         logger.warning("event=history-not-read error=%r", str(error))
     else:
         job_history.merge_events(board.store, events, until_s)
+        board.intake.remember_stored()
     _reload(board)
 
 

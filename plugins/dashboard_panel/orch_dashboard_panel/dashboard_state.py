@@ -19,17 +19,19 @@ from pathlib import Path
 from typing import Any, Literal
 
 from orch_core.contracts.ids import LARGE_JOB
+from orch_core.contracts.insight import Insight
 from orch_core.host_summary import summarize_hosts
-from orch_dashboard_panel import metric_summaries, rule_file_copy
+from orch_dashboard_panel import metric_summaries, page_rules, rule_file_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, instant_query, parse_silence
 from orch_dashboard_panel.connectivity import HEALED, PARTITION, compute_connectivity, events_with_outages
 from orch_dashboard_panel.insight_queries import InsightQueries
-from orch_dashboard_panel.insights import Insight, compute, record_clock_offsets
+from orch_dashboard_panel.insights import compute, record_clock_offsets, with_step_costs
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.live_feed import METRIC, Feed
 from orch_dashboard_panel.notify import Grouping, Sender
 from orch_dashboard_panel.otlp import OtlpIngester
-from orch_dashboard_panel.rules import RULES_FILE, RuleBook, RuleError
+from orch_dashboard_panel.rule_book import RuleBook
+from orch_dashboard_panel.rules import RULES_FILE, RuleError, level_of
 from orch_dashboard_panel.sqlite_storage import FILE, EarlierRuns, History
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 
@@ -75,7 +77,8 @@ class DashboardState:
         self.store = Store(clock=clock)
         self.intake = OtlpIngester(self.store)
         self.history = History(job.folder / FILE)
-        self.rulebook = RuleBook(rules or _default_rules_path(job.folder))
+        added_rules = None if job.stands_in else job.folder / page_rules.FILE
+        self.rulebook = RuleBook(rules or _default_rules_path(job.folder), added_rules)
         # Rules see only this run. Otherwise the pause before a resume would look like a stall or a missing leader.
         self.alerts = Alerts(
             self.store, self.rulebook.rules, lambda query, store, at_s: instant_query(query, store, at_s, job.resumed_s)
@@ -111,11 +114,12 @@ class DashboardState:
         """
         self.history.load(self.store, self.now_s)
         self.load_earlier_runs()
+        self.intake.remember_stored()
         for body in self.history.load_records(SILENCES):
             with contextlib.suppress(*UNREADABLE_RECORD):
                 silence = parse_silence(body)
                 self.alerts.silences[silence.id] = silence
-        self._reload_rules(self.clock())  # an alert is restored only if its rule is known
+        self.reload_rules(self.clock())  # an alert is restored only if its rule is known
         saved_s = 0.0
         for body in (
             () if self.job.stands_in else self.history.load_records(ALERTS)
@@ -160,7 +164,9 @@ class DashboardState:
     def insights(self) -> list[Insight]:
         """The current advice about the job, computed on demand and cached for INSIGHTS_S seconds."""
         if self._insights is None:
-            self._insights = compute(InsightQueries(self.store, self.now_s, self.job.resumed_s, self.job.spec))
+            figures = InsightQueries(self.store, self.now_s, self.job.resumed_s, self.job.spec)
+            costs = [Insight(**fields) for fields in self.job.status.get("insights") or ()]
+            self._insights = with_step_costs(compute(figures), costs, figures)
             self.dismissed &= {insight.id for insight in self._insights}
         return self._insights
 
@@ -177,11 +183,12 @@ class DashboardState:
 
     @property
     def telemetry(self) -> Literal["received", "missing", "off"]:
-        """The state of this run's telemetry: "received", "missing" (enabled, but none has arrived) or "off"."""
+        """The state of this run's telemetry: "received", "missing" (expected, but none has arrived) or "off"."""
         since_s = self.job.resumed_s
         if any(series.ring.newest_s > since_s for name in SENT_BY_ALL_JOBS for series in self.store.named(name)):
             return "received"
-        return "missing" if self.job.spec.get("telemetry") else "off"
+        may_attach = bool(self.job.host) and not self.job.is_over
+        return "missing" if self.job.spec.get("telemetry") or may_attach else "off"
 
     async def run(self) -> None:
         """Run the periodic work, such as evaluating alerts and saving history, every TICK_S seconds until cancelled."""
@@ -231,7 +238,7 @@ class DashboardState:
         fails, all rules are therefore evaluated once more, due or not. Otherwise the alert about the failure might
         never fire.
         """
-        self._reload_rules(now_s)
+        self.reload_rules(now_s)
         if is_last := bool(self.job.failure) and not self._has_failed:
             self._has_failed = True
             self.store.set("orch.job.failed", self.now_s, 1.0, (("orch_reason", self.job.failure[:REASON_LIMIT]),))
@@ -254,13 +261,13 @@ class DashboardState:
             if not self._is_on_standby or notification.alertname == STAND_IN_ALERT:
                 self.sender.send(notification)
 
-    def _reload_rules(self, now_s: float) -> None:
+    def reload_rules(self, now_s: float) -> None:
+        """Apply the rule files if they have changed."""
         if not self.rulebook.poll():
             return
         if self.rulebook.error:
             self.store.add_event(Event(now_s, "orch.alert.rules", self.rulebook.error, "error"))
             logger.error("event=bad-rules error=%r", self.rulebook.error)
-            return
         self.alerts.replace_rules(self.rulebook.rules)
 
     async def _measure_hosts(self, now_s: float) -> None:
@@ -286,7 +293,7 @@ class DashboardState:
     def _record_transition(self, transition: Transition) -> None:
         """Log that an alert has fired or resolved, and store an event for the page to show."""
         alert, is_firing = transition.alert, transition.state is State.FIRING
-        severity = {"critical": "error", "warning": "warning"}.get(alert.severity, "info") if is_firing else "info"
+        severity = level_of(alert.severity).replace("critical", "error") if is_firing else "info"
         attributes: dict[str, Value] = {**alert.labels, "value": alert.value}
         name = f"{ALERT_EVENT}{transition.state.value}"
         self.store.add_event(Event(transition.at_s, name, f"{alert.name}: {alert.summary}", severity, attributes))

@@ -9,12 +9,12 @@ gains. Most functions use a time window or need several occurrences, so that a s
 import re
 import statistics
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import numpy as np
 
+from orch_core.contracts.insight import Insight as Insight
 from orch_dashboard_panel.connectivity import slot_of
 from orch_dashboard_panel.insight_queries import DIED, HOST, WORKER, InsightQueries
 from orch_dashboard_panel.rules import SEVERITIES
@@ -54,22 +54,19 @@ SLOW_COMMIT_S = 0.25
 COMMITS = 20
 DROPPED = 200
 BUSY = 0.95
-
-
-@dataclass(frozen=True, slots=True)
-class Insight:
-    kind: str
-    subject: str  # a worker, slot, host, process or part of a recovery, or "job"
-    severity: str  # info, warning, critical
-    title: str
-    evidence: str  # a sentence with the key numbers
-    gain: str
-    action: str  # the option, command or line to change
-    figures: Mapping[str, float] = field(default_factory=dict)
-
-    @property
-    def id(self) -> str:
-        return f"{self.kind}:{self.subject}"
+MEASURED_BY_WORKERS: Final = (
+    "straggler",
+    "input-bound",
+    "communication-bound",
+    "waiting",
+    "small-batch",
+    "oversubscribed",
+)
+_SCRIPT_PHASES: Final = {  # what `orch torchrun` can tell apart, and what to try
+    "forward": ("loading the data and the forward pass", "more loader processes, or mixed precision"),
+    "backward": ("the backward pass with the exchange of gradients", "a larger batch, or mixed precision"),
+    "optimizer": ("the optimizer step", "fused=True for the optimizer, or a larger batch"),
+}
 
 
 def straggler(figures: InsightQueries) -> Iterator[Insight]:
@@ -286,7 +283,7 @@ def fragile_quorum(figures: InsightQueries) -> Iterator[Insight]:
         "job",
         "info",
         f"The job has {count:.0f} coordinator{'' if count == 1 else 's'}",
-        f"after {survives + 1} of {count:.0f} fail, no dead worker is replaced; with {wanted}, after {wanted // 2 + 1}",
+        f"no dead worker is replaced while {f'{survives + 1} of them are' if survives else 'a coordinator is'} down",
         "the job survives the failure of one more coordinator",
         f"orch run --coordinators {wanted}",
         {"coordinators": count, "survives": survives},
@@ -609,6 +606,40 @@ def compute(figures: InsightQueries) -> list[Insight]:
     """Return all insights that currently apply, the most severe first."""
     found = [insight for function in INSIGHTS for insight in function(figures)]
     return sorted(found, key=lambda insight: SEVERITIES[insight.severity])
+
+
+def with_step_costs(found: Sequence[Insight], costs: Sequence[Insight], figures: InsightQueries) -> list[Insight]:
+    """Merge the insights from telemetry with the costs of a step from the job's status, which `orch status` shows too.
+
+    The costs come directly after anything critical, and replace the estimates from sampled spans. A job whose workers
+    report no costs, as under `orch torchrun`, gets its largest phase instead.
+    """
+    if costs:
+        found = [insight for insight in found if insight.kind not in MEASURED_BY_WORKERS]
+    elif not any(insight.kind in MEASURED_BY_WORKERS for insight in found):
+        costs = [*_largest_phase(figures)]
+    others = [insight for insight in found if insight.severity != "critical"]
+    critical = [insight for insight in found if insight.severity == "critical"]
+    return sorted([*critical, *costs, *others], key=lambda insight: not insight.calls_for_change)
+
+
+def _largest_phase(figures: InsightQueries) -> Iterator[Insight]:
+    shares = figures.phase_shares()
+    if not shares or not figures.spec.get("mode"):
+        return
+    phase = max(_SCRIPT_PHASES, key=lambda name: shares.get(name, 0.0))
+    share = min(shares.get(phase, 0.0), 0.999)
+    activity, action = _SCRIPT_PHASES[phase]
+    yield Insight(
+        "largest-phase",
+        phase,
+        "info",
+        f"The largest part of a step is the {phase} phase",
+        f"{activity} takes {share:.0%} of the time; orch cannot divide that further in this kind of job",
+        f"steps that are at most {share:.0%} shorter",
+        action,
+        {"share": share, "gain": share / (1 - share)},
+    )
 
 
 def _medians_of_others(values: Mapping[str, float]) -> dict[str, float]:

@@ -169,10 +169,10 @@ class Job:
                 await asyncio.sleep(pause_s)
                 await self.fetch_status()
 
-    async def run_command(self, *words: str, timeout_s: float = COMMAND_TIMEOUT_S) -> str:
+    async def run_command(self, *words: str, timeout_s: float = COMMAND_TIMEOUT_S, may_be_partial: bool = False) -> str:
         """Run an `orch` subcommand such as `drain w1` on this job and return its output.
 
-        Raises JobError if the command fails or times out.
+        Raises JobError if the command fails or times out. With `may_be_partial`, any output counts as success.
         """
         process = await self._start((*words, "--job", self.name))
         try:
@@ -182,7 +182,7 @@ class Job:
             raise JobError(f"orch {words[0]} has not ended within {timeout_s:.0f} s") from error
         finally:
             await _end(process)
-        if process.returncode:
+        if process.returncode and not (may_be_partial and output):
             raise JobError(stderr_text.decode(errors="replace").strip().removeprefix("orch: "))
         return output.decode(errors="replace").strip()
 

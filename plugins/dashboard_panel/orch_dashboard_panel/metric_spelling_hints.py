@@ -4,14 +4,18 @@ Without a hint, a typo would silently give an empty export or an alert that neve
 not reported as a typo. For example, recovery durations exist only after the first failure.
 """
 
+import contextlib
 import difflib
+import functools
+import json
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import fields, is_dataclass
 from typing import Final
 
 from orch_dashboard_panel import metric_summaries
 from orch_dashboard_panel.metric_names import Kind, Metric, plain
-from orch_dashboard_panel.promql.syntax import Expression, Matcher
+from orch_dashboard_panel.promql import parse
+from orch_dashboard_panel.promql.syntax import Expression, Matcher, QueryError, Selector, selectors_in
 from orch_dashboard_panel.rules import RecordingRule, Rule
 from orch_dashboard_panel.store import Store
 
@@ -45,31 +49,54 @@ _OTHERS: Final = (  # the dashboard computes all but the first, which a device's
 
 
 def unknown_metrics(rules: Sequence[Rule]) -> Iterator[str]:
-    """Yield a warning for each metric in `rules` that neither orch nor one of the recording rules produces."""
-    recorded = [Metric(rule.name) for rule in rules if isinstance(rule, RecordingRule)]
-    known = {
-        name + part
-        for metric in (*SENT.values(), *_OTHERS, *recorded)
-        for name in (metric.name, metric.prometheus)
-        for part in (("_bucket", "_sum", "_count") if metric.kind is Kind.HISTOGRAM else ("",))
-    }
+    """Yield a warning for each name in `rules` that neither orch nor one of the recording rules produces."""
+    known = _built_in_names() | {"loss"} | _recorded_names(rules)
     for rule in rules:
         for name in sorted(_metric_names(rule.expression) - known):
-            hint = _nearest(name, known) or f'a value from run.log is orch_train_logged_ratio{{orch_name="{name}"}}'
+            hint = _nearest(name, known - {"loss"}) or "the script must log a value with this name"
             yield f"warning: {rule.name} uses {name!r}, which orch does not send: {hint}"
 
 
+def unknown_names(expression: Expression, store: Store, rules: Sequence[Rule] = ()) -> str:
+    """Return a sentence about the names in `expression` that are neither metrics nor logged so far, or ""."""
+    names = _metric_names(expression)
+    unknown = {name for name in names - _built_in_names() if not store.named(name)}
+    if not unknown or not (unknown := unknown - _recorded_names(rules)):
+        return ""
+    name = min(unknown)
+    logged = {series.name for series in store.logged_series()}
+    unquoted = [other for other in sorted(logged) if {*re.split("[-/]", other)} <= names and name in other]
+    hint = (
+        f"write {as_selector(unquoted[0])}" if unquoted else _nearest(name, logged) or _nearest(name, _built_in_names())
+    )
+    return f"No metric or logged value is called {name!r} so far" + (f": {hint}" if hint else ".")
+
+
+def as_selector(name: str) -> str:
+    """Return the PromQL for the metric or logged value `name`, which is quoted unless it can stand alone."""
+    with contextlib.suppress(QueryError):
+        if plain(name) == name and isinstance(parse(name), Selector):
+            return name
+    return f"{{{json.dumps(name, ensure_ascii=False)}}}"
+
+
+@functools.cache
+def _built_in_names() -> frozenset[str]:
+    return frozenset(
+        name + part
+        for metric in (*SENT.values(), *_OTHERS)
+        for name in (metric.name, metric.prometheus)
+        for part in (("_bucket", "_sum", "_count") if metric.kind is Kind.HISTOGRAM else ("",))
+    )
+
+
+def _recorded_names(rules: Sequence[Rule]) -> set[str]:
+    return {name for rule in rules if isinstance(rule, RecordingRule) for name in (rule.name, plain(rule.name))}
+
+
 def _metric_names(expression: Expression) -> set[str]:
-    found, nodes = set[str](), list[object]([expression])
-    while nodes:
-        match nodes.pop():
-            case Matcher("__name__", "=", name):
-                found.add(name)
-            case tuple() as children:
-                nodes += children
-            case node if is_dataclass(node):
-                nodes += [getattr(node, field.name) for field in fields(node)]
-    return found
+    matchers = (matcher for selector in selectors_in(expression) for matcher in selector.matchers)
+    return {matcher.value for matcher in matchers if matcher.label == NAME and matcher.operator == "="}
 
 
 def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
@@ -78,7 +105,7 @@ def mistake(store: Store, matchers: Sequence[Matcher]) -> str:
     Return "" if the metric name is valid but the job has not sent that metric yet.
     """
     with store.lock:
-        series = list(store.series.values())
+        series = [*store.series.values(), *store.logged_series()]
     for matcher in (one for one in matchers if one.label == NAME and one.operator == "="):
         series = [one for one in series if matcher.value in (one.name, one.prometheus)]
         if not series:

@@ -19,6 +19,9 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 from opentelemetry.proto.metrics.v1 import metrics_pb2 as pb
 from opentelemetry.proto.trace.v1 import trace_pb2
 
+from orch_core.contracts.exporter import ATTACHED
+from orch_core.telemetry import SCOPE
+from orch_dashboard_panel import logged_metrics
 from orch_dashboard_panel.metric_names import Kind, Metric, labels_of, with_label
 from orch_dashboard_panel.store import PHASES, Event, Logged, Phase, Series, Span, Store, Value
 
@@ -31,6 +34,8 @@ BODY_LIMIT = 16 * 1024  # characters of a log record's body or of a string attri
 ATTRIBUTES_LIMIT = 64
 CACHE_LIMIT = 100_000  # cached resources, and cached series per resource
 RECENT_LIMIT = 10_000  # events and spans remembered to detect duplicates
+ATTACHED_S = 30.0  # for so long after a process has sent data to an attached dashboard, its other copy is ignored
+SAMPLED_S = 4.0  # agents export the newest logged values more often than this
 SCALE = 2  # an exponential histogram's bounds are powers of 2**(2**-SCALE)
 LOWEST, HIGHEST = -1022 * 2**SCALE, 1023 * 2**SCALE - 1  # bucket indices within the range of a double
 BUCKETS_LIMIT = 640  # of one histogram: 160 octaves
@@ -105,6 +110,17 @@ class OtlpIngester:
         self._resources: dict[bytes, _Resource] = {}
         self._evictions = store.evictions
         self._recent = _RecentKeys()  # keys of events, and of spans other than step phases
+        self._attached_until_s: dict[str, float] = {}  # by process
+        self._unsampled_due_s: dict[str, float] = {}  # by logged name: when its series may need a point again
+        self.is_attached = False  # whether any data has arrived because this dashboard has attached to the job
+
+    def remember_stored(self) -> None:
+        """Treat the spans and events that the store has from other sources as received, so that none appears twice."""
+        with self._store.lock:
+            for span in self._store.spans:
+                self._recent.is_new(span.id)
+            for event in self._store.events:
+                self._recent.is_new(_event_key(event))
 
     def metrics(self, request: ExportMetricsServiceRequest) -> Rejected:
         store = self._store
@@ -114,7 +130,7 @@ class OtlpIngester:
             self._forget_evicted()
             for resource_data in request.resource_metrics:
                 resource = self._resource(resource_data.resource.attributes)
-                for scope in resource_data.scope_metrics:
+                for scope in self._without_copies(resource, resource_data.scope_metrics):
                     for metric in scope.metrics:
                         self._store_metric(resource, metric, latest_s)
             rejected = _rejected_count(store) - rejected
@@ -126,7 +142,7 @@ class OtlpIngester:
         rejected = 0
         for resource_data in request.resource_spans:
             resource = self._resource(resource_data.resource.attributes)
-            for scope in resource_data.scope_spans:
+            for scope in self._without_copies(resource, resource_data.scope_spans):
                 rejected += sum(not self._span(resource, span, phases) for span in scope.spans)
         self._store.add_phases(phases)
         return Rejected(rejected, "a span without a beginning, or one that ends before it") if rejected else Rejected()
@@ -137,9 +153,25 @@ class OtlpIngester:
             for scope in resource_data.scope_logs:
                 for record in scope.log_records:
                     event = _event(resource, record, scope.scope.name, self._store.clock())
-                    if self._recent.is_new((event.at_s, event.name, event.text)):
+                    if self._recent.is_new(_event_key(event)):
                         self._store.add_event(event)
         return Rejected()
+
+    def _without_copies(self, resource: _Resource, scopes: Iterable[Any]) -> Iterable[Any]:
+        """Leave out orch's own data from a job's exporter if the same process also feeds this attached dashboard.
+
+        That happens when a job's dashboard is started again. The two copies of a counter begin at different times.
+        """
+        process = resource.attributes.get("service.instance.id", "")
+        now_s = self._store.clock()
+        if ATTACHED in resource.attributes:
+            if len(self._attached_until_s) >= CACHE_LIMIT:
+                self._attached_until_s.clear()
+            self._attached_until_s[process] = now_s + ATTACHED_S
+            self.is_attached = True
+        elif now_s < self._attached_until_s.get(process, 0.0):
+            return [scope for scope in scopes if scope.scope.name != SCOPE]
+        return scopes
 
     # ---- metrics
 
@@ -300,7 +332,8 @@ class OtlpIngester:
             phases.append(Phase(start_s, end_s, step, resource.worker, name))
             if name == "step" and not span.parent_span_id and (values := _logged(_attributes(span.attributes))):
                 self._store.add_logged(Logged(step, end_s, values))  # only one worker sends the step's root span
-        elif self._recent.is_new(span.span_id):
+                self._add_unsampled(resource, end_s, values)
+        elif self._recent.is_new(span.span_id.hex()):
             failed = span.status.code == trace_pb2.Status.STATUS_CODE_ERROR
             self._store.add_span(
                 Span(
@@ -316,6 +349,24 @@ class OtlpIngester:
                 )
             )
         return True
+
+    def _add_unsampled(self, resource: _Resource, at_s: float, values: Mapping[str, float]) -> None:
+        """Store the values of a step that the metrics lack, because the script logs them only in some steps."""
+        for name, value in values.items():
+            if name == "loss" or at_s < self._unsampled_due_s.get(name, 0.0):
+                continue
+            labels = labels_of(resource.attributes, {logged_metrics.NAME_LABEL: name})
+            with self._store.lock:
+                series = self._store.series_of(logged_metrics.LOGGED, "", labels)
+                if series is None:
+                    continue
+                if at_s >= series.ring.newest_s + SAMPLED_S:
+                    self._store.add(series, at_s, value)
+                self._unsampled_due_s[name] = series.ring.newest_s + SAMPLED_S
+
+
+def _event_key(event: Event) -> Hashable:
+    return round(event.at_s, 3), event.name, event.text
 
 
 def _step(attributes: Iterable[KeyValue]) -> int | None:

@@ -20,9 +20,8 @@ import numpy as np
 import orjson
 
 from orch_core.contracts.event_kinds import EventKind
-from orch_dashboard_panel import job_history, worker_output
-from orch_dashboard_panel.alerts import describe_rule
-from orch_dashboard_panel.api.alerts import rule_health
+from orch_dashboard_panel import job_history, rule_preview, worker_output
+from orch_dashboard_panel.api.alerts import rule_report
 from orch_dashboard_panel.api.job import describe_views
 from orch_dashboard_panel.api.spans_and_events import stored_phases
 from orch_dashboard_panel.dashboard_state import DashboardState
@@ -32,6 +31,7 @@ from orch_dashboard_panel.store import Span, Store
 
 SERIES_LIMIT, POINTS_LIMIT, QUERY_POINTS = 400, 1200, 400
 EVENTS_LIMIT, RECOVERIES_LIMIT, PHASES_LIMIT = 500, 300, 20_000
+STACKS_S = 60.0  # `orch stacks` inherits the dashboard's low priority
 PHASES_S = 600.0  # a script may continue after its last step
 
 Points = tuple[dict[str, str], Floats, Floats]  # labels, times, values
@@ -60,10 +60,11 @@ async def result(board: DashboardState, kind: str, *arguments: Any) -> Any:
         return ValueError(str(error))
 
 
-def _series(board: DashboardState, name: str, period_s: float) -> list[Points]:
-    found, start_s = [], board.now_s - period_s
+def _series(board: DashboardState, name: str, period_s: float, end_s: float | None = None) -> list[Points]:
+    found = []
+    start_s = (end_s or board.now_s) - period_s
     for series in [one for one in board.store.named(name) if one.ring.newest_s >= start_s][-SERIES_LIMIT:]:
-        times, values = board.store.points(series, start_s, np.inf)
+        times, values = board.store.points(series, start_s, end_s or np.inf)
         if len(times) > POINTS_LIMIT:  # a power of two keeps the choice of points stable while the series grows
             apart_s = 2 ** np.ceil(np.log2(np.ptp(times) / POINTS_LIMIT))
             kept = np.diff(times // apart_s, append=np.inf) > 0
@@ -73,10 +74,25 @@ def _series(board: DashboardState, name: str, period_s: float) -> list[Points]:
     return found
 
 
-def _query(board: DashboardState, query: str, period_s: float) -> list[Points]:
+def _times(board: DashboardState, period_s: float, end_s: float | None = None) -> Floats:
+    """Return the times at which to evaluate a query for the period that ends at `end_s`, or now."""
+    end_s = end_s or board.now_s
     runs = (board.job.status.get("history") or {}).get("runs")
-    period_s = min(period_s, max(60, board.now_s - (runs[0]["started_at"] if runs else board.job.started_s)))
-    times = board.now_s - np.arange(0, period_s, max(0.5, period_s / QUERY_POINTS))[::-1]
+    period_s = min(period_s, max(60, end_s - (runs[0]["started_at"] if runs else board.job.started_s)))
+    return end_s - np.arange(0, period_s, max(0.5, period_s / QUERY_POINTS))[::-1]
+
+
+async def _preview(board: DashboardState, query: str, for_s: float, *period: float) -> rule_preview.Preview:
+    return await asyncio.to_thread(rule_preview.preview, board.store, query, for_s, _times(board, *period))
+
+
+async def _stacks(board: DashboardState) -> dict[str, Any]:
+    report = await board.job.run_command("stacks", "--json", timeout_s=STACKS_S, may_be_partial=True)
+    return {**json.loads(report), "at_s": board.now_s}
+
+
+def _query(board: DashboardState, query: str, *period: float) -> list[Points]:
+    times = _times(board, *period)
     rows = [row for row in evaluate(parse(query), board.store, times).rows if row.present.any()]
     return [({"__name__": row.name, **dict(row.labels)}, times[row.present], row.values[row.present]) for row in rows]
 
@@ -105,8 +121,9 @@ async def _replay(board: DashboardState, start_s: float, end_s: float) -> tuple[
 
 def _rules(board: DashboardState) -> dict[str, Any]:
     groups = board.alerts.rules.groups
-    rules = [describe_rule(rule) | rule_health(board, one.name, rule.name) for one in groups for rule in one.rules]
-    return {"rules": rules, "file": str(board.rulebook.path), "error": board.rulebook.error}
+    rules = [rule_report(board, group.name, rule) for group in groups for rule in group.rules]
+    book = board.rulebook
+    return {"rules": rules, "file": str(book.path), "error": book.error, "added": book.added}
 
 
 def _catalogue(board: DashboardState) -> list[dict[str, Any]]:
@@ -124,7 +141,9 @@ KINDS: Final[Mapping[str, Callable[..., Any]]] = {
     "log_names": lambda board, ago: asyncio.to_thread(worker_output.find_logs, _run_folder(board, ago)),
     "logs": lambda board, ago, *rest: asyncio.to_thread(worker_output.read_excerpts, _run_folder(board, ago), *rest),
     "series": _series,
-    "query": lambda board, query, period_s: asyncio.to_thread(_query, board, query, period_s),
+    "query": lambda board, query, *period: asyncio.to_thread(_query, board, query, *period),
+    "rule_preview": _preview,
+    "stacks": _stacks,
     "catalogue": lambda board: asyncio.to_thread(_catalogue, board),
     "events": _events,
     "views": describe_views,

@@ -73,6 +73,10 @@ class DashboardProcess(Dashboard):
     def receiver_for_hosts(self) -> str:
         return str(self.addresses.get("otlp_hosts", ""))
 
+    def receiver_to_attach(self) -> str:
+        is_own = self._child is not None and self._child.pid == self.addresses.get("pid")  # or it was already running
+        return self.receiver_for_hosts().removeprefix("https://") if is_own else ""
+
     def receive_at(self, host: str) -> None:
         self._options += ["--receive-at", host]
 

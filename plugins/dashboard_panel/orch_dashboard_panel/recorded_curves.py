@@ -23,7 +23,7 @@ from orch_jobs.job import read_curves
 MIN_SPACING_S = 0.25  # between two raw points that enter the store
 GAP_S = 4.0  # agents export every 3 s
 EXPORTED_S = 1.0  # a point of telemetry this soon after a step has that step's value, or a newer one
-NAMES_LIMIT = 64  # as in telemetry
+NAMES_LIMIT = 1000  # telemetry carries only the first 64
 
 logger = logging.getLogger(__name__)
 
@@ -49,10 +49,10 @@ def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterato
                 yield Logged(step, at_s, {name: x if math.isfinite(x) else math.nan for name, x in values.items()})
 
 
-def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.inf) -> bool:
+def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.inf, job: Labels = ()) -> bool:
     """Fill gaps in the training metrics of `store` from `curves`, the values that the job saved in its folder.
 
-    Only values from before `until_s` are used. Return whether any were added.
+    Only values from before `until_s` are used. A new series gets the labels `job`. Return whether any were added.
     """
     others = {name: curve for name, curve in curves.steps.items() if name != "loss"}
     wanted: list[tuple[str, Labels, Curve]] = [
@@ -62,32 +62,25 @@ def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.
     ]
     if "loss" in curves.steps:
         wanted.append(("orch.train.loss", (), curves.steps["loss"]))
-    return sum(_fill(store, name, labels, curve[curve.time < until_s], now_s) for name, labels, curve in wanted) > 0
+    added = [_fill(store, name, job + labels, curve[curve.time < until_s], now_s) for name, labels, curve in wanted]
+    return any(added)
 
 
 def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float) -> int:
-    """Insert the saved values in `curve` wherever `store` has a gap in `metric`, and return how many were inserted.
-
-    Several series may match `labels`. Each value joins the series that has the closest earlier sample. A separate
-    series for these values would stop after each gap, and queries and alerts would still see its outdated last value.
-    """
+    """Insert the saved values in `curve` wherever `store` has a gap in `metric`, and return how many were inserted."""
     if not len(curve.time):
         return 0
     with store.lock:
-        series = [one for one in store.named(metric) if {*labels} <= {*one.labels}]
-        series = series or [*filter(None, [store.series_of(Metric(metric, Kind.GAUGE, "1"), "", labels)])]
-    if not series:
+        series = store.series_of(Metric(metric, Kind.GAUGE, "1"), "", labels)
+    if series is None:
         return 0
-    times = [store.points(one, -np.inf, np.inf)[0] for one in series]
-    known = np.concatenate([[-np.inf, np.inf], *times])
-    owners = np.repeat([0, *range(len(series))], [2, *map(len, times)])[known.argsort(kind="stable")]
-    known.sort()
+    known = np.concatenate([[-np.inf], store.points(series, -np.inf, np.inf)[0], [np.inf]])
     points, width_s = _sample(curve, now_s)
     after = known.searchsorted(points[0])
     is_missing = (np.diff(known)[after - 1] > GAP_S + width_s) & (known[after] - points[0] > EXPORTED_S + width_s)
-    for owner in np.unique(owners[after - 1][is_missing]):
+    if is_missing.any():
         with store.lock:
-            _insert(series[owner], points[:, is_missing & (owners[after - 1] == owner)], now_s)
+            _insert(series, points[:, is_missing], now_s)
     return int(is_missing.sum())
 
 

@@ -21,7 +21,8 @@ from orch_dashboard_panel.promql.syntax import Kind, Matcher, kind_of
 from orch_dashboard_panel.safe_regex import PatternError, fully_matches
 
 RULES_FILE = "alerts.yaml"
-SEVERITIES: Final = {"critical": 0, "warning": 1, "info": 2}  # their order on the page; a rule may use others
+SEVERITIES: Final = {"critical": 0, "error": 1, "warning": 2, "info": 3}  # their order on the page
+DURATION: Final = r"(\d+(ms|[smhdwy]))+|0"
 DEFAULT_INTERVAL_S = 1.0
 MIN_INTERVAL_S = 0.25
 SIZE_LIMIT = 1024 * 1024  # bytes
@@ -112,32 +113,12 @@ class RuleFile:
         return RuleFile(kept + other.groups, self.inhibitions + other.inhibitions, self.receivers + other.receivers)
 
 
-class RuleBook:
-    """The active rules: the defaults and the file at `path`, which may be created, edited or deleted at any time."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.error = ""  # why the current file is invalid, or ""
-        self.rules: RuleFile = default_rules()
-        self.text = ""  # the text of the file from which `rules` were read
-        self._seen: tuple[int, int] | None = None
-
-    def poll(self) -> bool:
-        """Reload the rule file if it has changed, and return whether it had.
-
-        If the file is invalid, `error` is set and the previous rules stay active.
-        """
-        found = _fingerprint(self.path)
-        if found == self._seen:
-            return False
-        self._seen = found
-        try:
-            text = "" if found is None else file_text(self.path)
-            self.rules = default_rules() + read(text, str(self.path))
-            self.text, self.error = text, ""
-        except RuleError as error:
-            self.error = str(error)
-        return True
+def level_of(severity: str) -> str:
+    """Return the one of `SEVERITIES` that an alert's severity counts as. Rules may use any word."""
+    word = severity.lower()
+    if word in ("none", "debug"):
+        return "info"
+    return word if word in SEVERITIES else "warning"
 
 
 def default_rules() -> RuleFile:
@@ -259,7 +240,7 @@ class _Table:
         if not self.has(key):
             return default_s
         text = self.text(key)
-        if not re.fullmatch(r"(\d+(ms|[smhdwy]))+|0", text):
+        if not re.fullmatch(DURATION, text):
             raise self.error(f"{key} should be a length of time such as 30s or 1h30m, not {text!r}")
         return seconds(text)
 
@@ -383,11 +364,3 @@ def _receiver(table: _Table) -> Receiver:
 
 def _short_repr(value: Any) -> str:
     return f"{value!r}"[:80]
-
-
-def _fingerprint(path: Path) -> tuple[int, int] | None:
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    return found.st_mtime_ns, found.st_size

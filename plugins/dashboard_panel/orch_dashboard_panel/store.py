@@ -15,7 +15,8 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
-from orch_dashboard_panel.metric_names import Kind, Labels, Metric
+from orch_dashboard_panel import logged_metrics
+from orch_dashboard_panel.metric_names import Kind, Labels, Metric, without
 from orch_dashboard_panel.series_buffers import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
 
 SERIES_LIMIT = 50_000
@@ -53,10 +54,18 @@ class Series:
     sealed: dict[Tier, float] = field(default_factory=dict)  # per tier: end of the time range already sealed
     name: str = ""  # the OpenTelemetry name, such as orch.train.loss
     prometheus: str = ""
+    is_alias: bool = False  # it shows the samples of a logged value under the name that the script has given it
 
     def __post_init__(self) -> None:
         suffix = f"_{self.part}" if self.part else ""
         self.name, self.prometheus = self.metric.name + suffix, self.metric.prometheus + suffix
+        if self.is_alias:
+            self.prometheus = self.name
+
+    @property
+    def is_logged(self) -> bool:
+        """Whether the series holds a value that the script logs, which belongs to the job and not to a process."""
+        return self.is_alias or self.name in logged_metrics.NAMES
 
     @property
     def key(self) -> SeriesKey:
@@ -70,6 +79,8 @@ class Series:
         """
         least, most = STALE_AFTER_S
         interval_s = self.ring.interval_s()
+        if self.is_alias:  # a script may log rarely, and logs nothing while it evaluates
+            return max(MISSED_INTERVALS * interval_s, most)
         return min(max(MISSED_INTERVALS * interval_s, least), most) if interval_s else STALE_UNKNOWN_S
 
 
@@ -174,6 +185,7 @@ class Store:
         self.phase_listeners: list[Callable[[Sequence[Phase]], None]] = []
         self._series_limit = series_limit
         self._by_name: dict[str, list[Series]] = {}
+        self._logged: dict[tuple[str, str], Series] = {}  # by metric and logged name
         self._phases = Columns(5)  # start, end, step, worker, name
         self._phase_names = Names()
         self._unsaved_phases: deque[Phase] = deque(maxlen=UNSAVED_PHASES_LIMIT)
@@ -189,6 +201,15 @@ class Store:
         `part` is "bucket", "sum" or "count" for a histogram, and "" otherwise. If the store has no room for a new
         series, record the rejection in `counts` and return None.
         """
+        if metric.name not in logged_metrics.NAMES:
+            return self._series_of(metric, part, labels)
+        key = (metric.name, logged_metrics.logged_name(metric.name, labels))
+        series = self._logged.get(key) or self._series_of(metric, part, without(labels, logged_metrics.PROCESS_LABELS))
+        if series is not None:
+            self._logged[key] = series
+        return series
+
+    def _series_of(self, metric: Metric, part: Part, labels: Labels) -> Series | None:
         key = (metric.name, part, labels)
         known = self.series.get(key)
         if known is None:
@@ -202,7 +223,7 @@ class Store:
 
     def add(self, series: Series, at_s: float, value: float) -> None:
         self.counts["points"] += 1
-        if not series.ring.add(at_s, value):
+        if not series.ring.add(at_s, value) and not series.is_logged:  # several processes may report a logged value
             self.counts["dropped.out_of_order"] += 1
 
     def set(self, name: str, at_s: float, value: float, labels: Labels = (), unit: str = "") -> None:
@@ -246,8 +267,25 @@ class Store:
     # ---- reading
 
     def named(self, name: str) -> Sequence[Series]:
-        """Return all series of a metric, given its OpenTelemetry name (with dots) or its Prometheus name."""
-        return self._by_name.get(name, ())
+        """Return all series of a metric, given its OpenTelemetry name (with dots) or its Prometheus name.
+
+        If no metric has that name, return the series of the logged value, or else of the evaluated value, that has it.
+        """
+        if found := self._by_name.get(name):
+            return found
+        for logged in (name, logged_metrics.EVALUATED_PREFIX + name):
+            for metric in logged_metrics.NAMES:
+                if (series := self._logged.get((metric, logged))) is not None:
+                    return [
+                        Series(Metric(name, description="Logged by the script"), "", (), series.ring, is_alias=True)
+                    ]
+        return ()
+
+    def logged_series(self) -> list[Series]:
+        """Return a series for each logged value under its own name, unless a metric has that name."""
+        with self.lock:
+            names = {name for _, name in self._logged if name}
+            return [series for name in sorted(names) for series in self.named(name) if series.is_alias]
 
     def points(self, series: Series, start_s: float, end_s: float, row: int = LAST) -> tuple[Floats, Floats]:
         with self.lock:
@@ -337,6 +375,7 @@ class Store:
             if evicted := {*sorted(idle, key=lambda series: series.ring.newest_s)[:surplus]}:
                 self.series = {key: one for key, one in self.series.items() if one not in evicted}
                 self._by_name = {name: [s for s in named if s not in evicted] for name, named in self._by_name.items()}
+                self._logged = {key: series for key, series in self._logged.items() if series not in evicted}
                 self.evictions += 1
 
     def take_unsaved(self) -> tuple[list[Phase], list[Span], list[Event]]:
@@ -364,7 +403,8 @@ class Store:
             series = self.series_of(metric, part, labels)
             if series is not None and rows.shape[1]:
                 series.ring.restore(tier, rows)
-                series.sealed[tier] = _next_seal_start(tier, float(rows[TIME, -1]))
+                start_s = _next_seal_start(tier, float(rows[TIME, -1]))
+                series.sealed[tier] = max(start_s, series.sealed.get(tier, start_s))  # stored series may be merged
                 if series.metric.kind is not Kind.GAUGE:
                     series.accumulated = float(series.ring.newest)
 

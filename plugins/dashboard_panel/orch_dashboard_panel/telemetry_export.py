@@ -78,6 +78,14 @@ def steps_as_json(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[byt
         yield b"".join(orjson.dumps(row) + b"\n" for row in rows)
 
 
+def steps_as_array(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
+    """Yield the pieces of one JSON array with the rows of :func:`steps_as_json`."""
+    yield b"["
+    for index, lines in enumerate(steps_as_json(steps, names)):
+        yield (b"," if index else b"") + b",".join(lines.splitlines())
+    yield b"]"
+
+
 def column(name: str) -> str:
     """Return the column name for a logged value. "step" and "time" are reserved, so they get the prefix "logged_"."""
     return f"logged_{name}" if name in ("step", "time") else name

@@ -18,7 +18,8 @@ PARTS: Final = ("detect", "agree", "reform", "redo")
 def incidents(spans: Iterable[Span]) -> list[dict[str, Any]]:
     """Return a summary of each recovery from a failure that the trace spans record, newest first.
 
-    Every surviving worker reports its own span for a recovery. The summary takes its times from the longest span.
+    Every surviving worker reports its own span for a recovery. The summary takes its times from the root span,
+    whose worker also reports the recovery for the job's events, or else from the longest span.
     """
     return _summaries(spans, RECOVERY, _incident)
 
@@ -43,7 +44,8 @@ def _summaries(
 
 
 def _incident(trace: str, spans: list[Span]) -> dict[str, Any]:
-    recovery = max((span for span in spans if span.name == RECOVERY), key=lambda span: span.end_s - span.start_s)
+    reports = [span for span in spans if span.name == RECOVERY]
+    recovery = max(reports, key=lambda span: (not span.parent, span.end_s - span.start_s))
     own = [s for s in spans if s.name in PARTS and (s.parent == recovery.id or s.resource == recovery.resource)]
     parts = {name: _longest_interval(own or spans, name) for name in PARTS}
     return {

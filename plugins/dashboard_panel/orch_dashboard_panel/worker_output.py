@@ -1,6 +1,7 @@
 """Bounded excerpts of the workers' log files, for the Logs page."""
 
 import contextlib
+import glob
 import os
 import re
 from collections.abc import Sequence
@@ -25,8 +26,14 @@ class Excerpt:
 
 
 def find_logs(run_folder: Path) -> dict[str, Path]:
-    """Return the log files in `run_folder` by worker id, including those of workers that orch started over SSH."""
-    return {file.stem: file for file in run_folder.glob("logs/*.out") if _NAME.fullmatch(file.stem)}
+    """Return the log files in `run_folder` by worker id, including those of workers that orch started over SSH.
+
+    In a job that was started by hand, each agent has a folder of its own beside `run_folder`.
+    """
+    job, is_part, _ = run_folder.name.partition("@")
+    others = run_folder.parent.glob(f"{glob.escape(job)}@*/logs/*.out") if is_part else ()
+    files = [*sorted(others, key=_last_output), *run_folder.glob("logs/*.out")]
+    return {file.stem: file for file in files if _NAME.fullmatch(file.stem)}
 
 
 def read_excerpts(run_folder: Path, worker: str, search: str) -> list[Excerpt]:

@@ -36,7 +36,7 @@ from orch_dashboard_panel import receiver
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board, set_when_stdin_closes
-from orch_runtime.agent.report.journals import Journals, _Journal
+from orch_runtime.agent.report.journal_export import JournalExport, _Journal
 from orch_runtime.local.step_journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, StepRecord
 from orch_telemetry_otlp import gpu_metrics, system_metrics
 from orch_telemetry_otlp.encoding import SpanEncoder
@@ -185,7 +185,10 @@ def _step(row: dict[str, Any], step: int, whole_s: float) -> StepRecord:
 
 def _host(host: str, rows: list[dict[str, Any]], members: int) -> Iterator[tuple[str, float, Any]]:
     """Yield the signal, the interval and the content of each request that the agent of a host sends."""
-    agent, journals = ProcessResource("demo", f"agent-{host}", "agent", host), Journals("demo", 0.0)
+    agent, journals = (
+        ProcessResource("demo", f"agent-{host}", "agent", host),
+        JournalExport("demo", 0.0, includes_ring=False),
+    )
     speakers = WorkerMetrics(lambda sender: resource_of(agent, sender), _reader, clock=lambda: 0.0)
     speakers.collect()  # from now on, only the sampled workers are due
     open_journals = [_Journal(None, SimpleNamespace(view=(2, members))) for _ in rows]
@@ -195,8 +198,7 @@ def _host(host: str, rows: list[dict[str, Any]], members: int) -> Iterator[tuple
             (journal, telemetry.Sender(row["id"], os.getpid()), [_step(row, *step) for step in steps.items()])
             for journal, row in zip(open_journals, rows, strict=True)
         ]
-        with patch.object(telemetry, "speakers", lambda: speakers):
-            return journals._export(records)
+        return journals._export(records, speakers)
 
     export({step: TICK_S * (30 if step == 1 else 1) for step in range(1, STEPS)})  # one slow step widens the histograms
     if spans := export({STEPS: TICK_S}):

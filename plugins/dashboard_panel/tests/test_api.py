@@ -38,7 +38,7 @@ STREAM = "ws://localhost:8080/api/v1/stream"
 def board(tmp_path: Path) -> Iterator[DashboardState]:
     described = {"job": "demo", "token": TOKEN, "spec": {"workers": 2, "name": "demo"}, "started_at": NOW - 60}
     (tmp_path / "job.json").write_text(json.dumps(described))
-    made = DashboardState(Job(tmp_path), clock=lambda: NOW)
+    made = DashboardState(Job(tmp_path), tmp_path / "alerts.yaml", clock=lambda: NOW)
     made.job.status = {"job": "demo", "status": "running", "step": 12, "leader": "c0", "workers": [{"id": "w0.1"}]}
     fill(made)
     yield made
@@ -47,9 +47,9 @@ def board(tmp_path: Path) -> Iterator[DashboardState]:
 
 def fill(board: DashboardState) -> None:
     store = board.store
-    loss = Metric("orch.train.loss", Kind.GAUGE, "1", "The loss")
+    load = Metric("orch.train.load", Kind.GAUGE, "1", "The load")
     for worker in ("w0", "=w1"):
-        series = store.series_of(loss, "", (("orch_worker", worker),))
+        series = store.series_of(load, "", (("orch_worker", worker),))
         assert series
         for second in range(60):
             store.add(series, NOW - 59 + second, float("nan") if second == 30 else 60.0 - second)
@@ -125,24 +125,24 @@ def test_without_a_leader_no_link_is_known_to_work(ask: Ask, board: DashboardSta
 
 
 def test_a_query_has_prometheus_form(ask: Ask) -> None:
-    answer = ask("GET", "/api/v1/query", params={"query": 'orch_train_loss_ratio{orch_worker="w0"}'}).json()
+    answer = ask("GET", "/api/v1/query", params={"query": 'orch_train_load_ratio{orch_worker="w0"}'}).json()
     assert answer == {
         "status": "success",
         "data": {
             "resultType": "vector",
-            "result": [{"metric": {"__name__": "orch_train_loss_ratio", "orch_worker": "w0"}, "value": [NOW, "1.0"]}],
+            "result": [{"metric": {"__name__": "orch_train_load_ratio", "orch_worker": "w0"}, "value": [NOW, "1.0"]}],
         },
     }
     scalar = ask("GET", "/api/v1/query", params={"query": "1 + 1", "time": "2027-01-15T08:00:00Z"}).json()
     assert scalar["data"] == {"resultType": "scalar", "result": [NOW, "2.0"]}
-    params = {"query": '{"orch.train.loss", orch_worker="w0"}', "start": NOW - 31, "end": NOW - 27, "step": 2}
+    params = {"query": '{"orch.train.load", orch_worker="w0"}', "start": NOW - 31, "end": NOW - 27, "step": 2}
     [line] = ask("GET", "/api/v1/query_range", params=params).json()["data"]["result"]
     assert line["values"] == [[NOW - 31, "32.0"], [NOW - 29, "NaN"], [NOW - 27, "28.0"]]
 
 
 def test_a_query_may_be_posted_and_its_step_be_a_duration(ask: Ask) -> None:
     """Prometheus, "HTTP API": parameters go "directly in the request body"; `step=<duration | float>`. No token."""
-    params = {"query": '{"orch.train.loss", orch_worker="w0"}', "start": str(NOW - 30), "end": str(NOW), "step": "15s"}
+    params = {"query": '{"orch.train.load", orch_worker="w0"}', "start": str(NOW - 30), "end": str(NOW), "step": "15s"}
     got = ask("GET", "/api/v1/query_range", params=params)
     assert [at for at, _ in got.json()["data"]["result"][0]["values"]] == [NOW - 30, NOW - 15, NOW]
     assert ask("POST", "/api/v1/query_range", data=params).json() == got.json()
@@ -158,7 +158,7 @@ def test_a_query_may_be_posted_and_its_step_be_a_duration(ask: Ask) -> None:
         ("query", {"query": "sum("}, 400, "bad_data"),
         ("query_range", {"query": "x", "step": "soon"}, 400, "bad_data"),
         ("query_range", {"query": "x", "step": "0"}, 400, "bad_data"),
-        ("query", {"query": "orch_train_loss_ratio / on () orch_train_loss_ratio"}, 422, "execution"),
+        ("query", {"query": "orch_train_load_ratio / on () orch_train_load_ratio"}, 422, "execution"),
     ],
 )
 def test_what_is_wrong_with_a_query_is_said_as_prometheus_says_it(
@@ -206,7 +206,7 @@ def test_everything_is_exported_as_csv_with_iso_times_and_no_formulas(ask: Ask) 
     lines = answer.text.splitlines()
     assert answer.headers["content-type"].startswith("text/csv")
     assert lines[0] == "time_iso,time_unix,metric,le,orch_worker,value"
-    assert lines[1] == "2027-01-15T07:59:01.000000Z,1799999941.000000,orch.train.loss,,w0,60.0"
+    assert lines[1] == "2027-01-15T07:59:01.000000Z,1799999941.000000,orch.train.load,,w0,60.0"
     assert any(",'=w1," in line for line in lines)
     assert len(lines) == 1 + 2 * 60 + 2
 
@@ -215,7 +215,7 @@ def test_everything_is_exported_as_json(ask: Ask) -> None:
     whole = ask("GET", "/api/v1/export").json()
     assert {"series", "events", "spans", "version"} == whole.keys()
     assert whole["series"][0]["points"][30] == ["2027-01-15T07:59:31.000000Z", None]
-    one = ask("GET", "/api/v1/export", params={"match": "orch_train_loss_ratio", "start": NOW - 5}).json()
+    one = ask("GET", "/api/v1/export", params={"match": "orch_train_load_ratio", "start": NOW - 5}).json()
     assert "events" not in one
     assert [len(series["points"]) for series in one["series"]] == [6, 6]
 
@@ -223,11 +223,11 @@ def test_everything_is_exported_as_json(ask: Ask) -> None:
 @pytest.mark.parametrize(
     ("match", "said"),
     [
-        ("orch_train_loss", "there is no metric 'orch_train_loss': did you mean 'orch_train_loss_ratio'?"),
-        ('{"orch.train.los"}', "did you mean 'orch.train.loss'?"),
-        ('orch_train_loss_ratio{worker="w0"}', "these series have no label 'worker': did you mean 'orch_worker'?"),
-        ('orch_train_loss_ratio{orch_worker="w7"}', "no series has orch_worker='w7': there are =w1, w0"),
-        ('orch_train_loss_ratio{orch_worker=~"x.*"}', "no series fits all of this selector"),
+        ("orch_train_load", "there is no metric 'orch_train_load': did you mean 'orch_train_load_ratio'?"),
+        ('{"orch.train.loa"}', "did you mean 'orch.train.load'?"),
+        ('orch_train_load_ratio{worker="w0"}', "these series have no label 'worker': did you mean 'orch_worker'?"),
+        ('orch_train_load_ratio{orch_worker="w7"}', "no series has orch_worker='w7': there are =w1, w0"),
+        ('orch_train_load_ratio{orch_worker=~"x.*"}', "no series fits all of this selector"),
     ],
 )
 def test_a_misspelt_selector_is_no_empty_file(ask: Ask, match: str, said: str) -> None:
@@ -250,8 +250,8 @@ def test_every_metric_of_orch_is_known_before_it_is_sent() -> None:
 
 def test_prometheus_can_scrape(ask: Ask) -> None:
     text = ask("GET", "/metrics").text
-    assert "# HELP orch_train_loss_ratio The loss\n# TYPE orch_train_loss_ratio gauge\n" in text
-    assert 'orch_train_loss_ratio{orch_worker="w0"} 1.0\n' in text
+    assert "# HELP orch_train_load_ratio The load\n# TYPE orch_train_load_ratio gauge\n" in text
+    assert 'orch_train_load_ratio{orch_worker="w0"} 1.0\n' in text
     buckets = text[text.index("# TYPE orch_step_duration_seconds histogram") :].splitlines()[1:3]
     assert buckets == [
         'orch_step_duration_seconds_bucket{le="0.1"} 2.0',
@@ -261,7 +261,7 @@ def test_prometheus_can_scrape(ask: Ask) -> None:
 
 def test_catalogue_traces_events_phases_and_incidents(ask: Ask) -> None:
     catalogue = {row["name"]: row for row in ask("GET", "/api/v1/metrics").json()["metrics"]}
-    assert catalogue["orch.train.loss"]["series"] == 2
+    assert catalogue["orch.train.load"]["series"] == 2
     assert ask("GET", "/api/v1/traces", params={"name": "detect"}).json()["total"] == 1
     assert len(ask("GET", f"/api/v1/traces/{TRACE}").json()["spans"]) == 2
     assert ask("GET", f"/api/v1/traces/{'0' * 32}").status_code == 404
@@ -307,7 +307,7 @@ def test_alerts_rules_and_insights(ask: Ask, board: DashboardState) -> None:
 
 
 def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: DashboardState) -> None:
-    board.alerts.replace_rules(read("groups: [{name: g, rules: [{alert: Low, expr: orch_train_loss_ratio < 5}]}]", "f"))
+    board.alerts.replace_rules(read("groups: [{name: g, rules: [{alert: Low, expr: orch_train_load_ratio < 5}]}]", "f"))
     board.alerts.evaluate(NOW)
     found = ask("GET", "/api/v1/alerts").json()["alerts"][0]
     path = f"/api/v1/alerts/{found['id']}/acknowledge"
@@ -453,7 +453,7 @@ def test_a_viewer_gets_what_it_subscribes_to(board: DashboardState) -> None:
             socket.send_json({"op": "subscribe", "topics": ["nothing"]})
             assert "no topic 'nothing'" in socket.receive_json()["data"]
             socket.send_json(
-                {"op": "subscribe", "topics": ["job", "metric:orch.train.loss", "phases", "spans", "reach"]}
+                {"op": "subscribe", "topics": ["job", "metric:orch.train.load", "phases", "spans", "reach"]}
             )
             socket.send_text("{}")
             assert socket.receive_json()["topic"] == "error"
@@ -463,7 +463,7 @@ def test_a_viewer_gets_what_it_subscribes_to(board: DashboardState) -> None:
             assert frames["phases"]["name"] == ["sync"]
             assert [span["name"] for span in frames["spans"]] == ["recovery", "detect", "view"]
             assert frames["reach"]["nodes"] == ["c0", "w0.1"]
-            assert frames["metric:orch.train.loss"][0]["values"][-1] == 1.0
+            assert frames["metric:orch.train.load"][0]["values"][-1] == 1.0
         client.portal.call(lambda: None)
     assert len(board.feed) == 0
 
@@ -533,7 +533,7 @@ def test_a_job_that_is_over_stays_at_its_last_moment(run: Callable[..., Any], bo
 
 
 def test_a_bad_rule_file_is_an_event_and_a_firing_alert_is_one(run: Callable[..., Any], board: DashboardState) -> None:
-    board.rulebook.path.write_text("groups: [{name: g, rules: [{alert: Low, expr: orch_train_loss_ratio < 5}]}]")
+    board.rulebook.path.write_text("groups: [{name: g, rules: [{alert: Low, expr: orch_train_load_ratio < 5}]}]")
     run(board.tick())
     fired = [event for event in board.store.events if event.name == "orch.alert.firing"]
     assert {event.text for event in fired} >= {"Low: Low"}
@@ -548,7 +548,9 @@ def test_a_bad_rule_file_is_an_event_and_a_firing_alert_is_one(run: Callable[...
 
 
 def test_alerts_and_who_has_seen_them_survive_a_restart(board: DashboardState, tmp_path: Path) -> None:
-    rules = read("groups: [{name: g, rules: [{alert: High, expr: orch_train_loss_ratio > 0}]}]", "f")
+    text = "groups: [{name: g, rules: [{alert: High, expr: orch_train_load_ratio > 0}]}]"
+    (tmp_path / "alerts.yaml").write_text(text)
+    rules = read(text, "f")
     board.alerts.replace_rules(rules)
     assert board.alerts.evaluate(NOW)
     first = {alert.id: alert.labels for alert in board.alerts.active}
@@ -556,7 +558,6 @@ def test_alerts_and_who_has_seen_them_survive_a_restart(board: DashboardState, t
     asyncio.run(board.close())
 
     again = DashboardState(Job(tmp_path), clock=lambda: NOW + 10)
-    again.alerts.replace_rules(rules)
     again.load()
     assert {alert.id: alert.labels for alert in again.alerts.active} == first
     assert [alert.acknowledged_by for alert in again.alerts.active if alert.id == next(iter(first))] == ["me"]

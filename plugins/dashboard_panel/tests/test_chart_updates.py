@@ -8,7 +8,7 @@ import pytest
 from bokeh.embed import file_html
 
 from browser import CHROMIUM, MISSING, Tab, chromium
-from orch_dashboard_panel.pages import Line, LineCard
+from orch_dashboard_panel.pages import JobView, Line, LineCard
 from orch_dashboard_panel.pages.content.lines import Lines
 from orch_dashboard_panel.pages.content.markers import Marker
 
@@ -32,7 +32,7 @@ def test_flags_that_leave_a_chart_disappear_without_an_error():
 
     def next_plot():
         card.invalidate()
-        card.refresh(None, 0, {"card": "#ffffff"})
+        card.refresh(JobView({}.get, 100.0), 0, {"card": "#ffffff"})
         return pn.panel(card).select(pn.pane.Bokeh)[0].object
 
     with chromium() as browser:

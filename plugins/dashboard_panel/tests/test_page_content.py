@@ -94,7 +94,7 @@ def all_pages():
         app.Cluster(),
         app.Incidents(),
         app.Resources(),
-        app.Alerts(),
+        app.Alerts(None),
         app.Explore(None),
     ]
 
@@ -285,7 +285,7 @@ def test_the_loss_chart_has_the_whole_job_by_step_whatever_the_period(view):
 def test_explore_finds_logged_values_by_name_and_suggests_similar_names(view):
     job = view({"curves": {"lr": recorded(0.3, 0.2), "eval/f1": recorded(0.5)}}, 7200.0)
     assert [explore.result(job, name).lines[0].y.tolist() for name in ("lr", "f1")] == [[0.3, 0.2], [0.5]]
-    assert {"lr", "eval/f1"} <= {*explore.catalogue(job)["in queries"]}
+    assert {"lr", '{"eval/f1"}'} <= {*explore.catalogue(job)["in queries"]}
     with pytest.raises(Missing, match="Similar names: orch_raft_term"):
         explore.result(job, "term")
 
@@ -304,3 +304,10 @@ def test_output_stays_text_and_is_only_for_the_owner(view):
     assert "secret <mark>&lt;img</mark> src=x&gt;" in logs.output(job, "<IMG").body
     assert "secret &lt;img" in shown(logs.Logs(is_owner=True), job)
     assert "secret" not in shown(logs.Logs(is_owner=False), job)
+
+
+def test_agents_on_one_machine_give_one_evenly_spaced_line():
+    first = lines.Line("", np.array([0.0, 5, 10]), np.ones(3))
+    second = lines.Line("", np.array([0.5, 5.5, 15.5, 20.5]), np.ones(4))
+    [line] = lines.merged([first, second], lambda _: "host")
+    assert line.x.tolist() == [0, 5, 10, 15.5, 20.5]

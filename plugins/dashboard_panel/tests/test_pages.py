@@ -124,7 +124,7 @@ def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[.
 @needs_chromium
 def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
-    tab.page.get_by_role("button", name="Pause").click()  # the table is drawn anew with each event
+    tab.page.get_by_role("button", name="Freeze page").click()  # the table is drawn anew with each event
     expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
     row = tab.page.locator("#page-overview .events tr.replays", has_text="orch.died").last
     expect(row).to_be_visible()
@@ -378,3 +378,21 @@ def test_a_tab_without_a_connection_marks_the_job_as_outdated_and_recovers(brows
     expect(page.locator("#state")).to_be_visible()
     tab.moves("loss")
     page.close()
+
+
+@needs_chromium
+def test_dragging_over_one_time_chart_zooms_all_of_them(open_page: Callable[..., Tab]) -> None:
+    tab = open_page(width=1920)
+    tab.show("resources")
+    tab.is_drawn("cpu")
+    tab.is_drawn("memory")
+    newest = tab.page.evaluate(NEWEST_X, "memory")
+    box = tab.page.locator(".card-cpu canvas").first.bounding_box()
+    tab.page.mouse.move(box["x"] + 0.4 * box["width"], box["y"] + 50)
+    tab.page.mouse.down()
+    tab.page.mouse.move(box["x"] + 0.7 * box["width"], box["y"] + 60, steps=5)
+    tab.page.mouse.up()
+    tab.page.wait_for_function(f"newest => ({NEWEST_X})('memory') < newest", arg=newest)
+    tab.is_drawn("memory")
+    tab.page.get_by_text("Reset zoom").click()
+    tab.page.wait_for_function(f"newest => ({NEWEST_X})('memory') >= newest", arg=newest)

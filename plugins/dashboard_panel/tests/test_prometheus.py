@@ -101,3 +101,16 @@ def test_prometheus_takes_the_figures_and_evaluates_the_rules(dashboard: str, pr
     assert [(rule["name"], rule["lastError"]) for rule in when(evaluated) if rule["health"] != "ok"] == []
     [target] = prometheus("targets")["activeTargets"]
     assert (target["health"], target["lastError"]) == ("up", "")
+
+
+def test_prometheus_own_client_reads_the_dashboard_as_a_data_source(dashboard: str) -> None:
+    def query(kind: str, *arguments: str) -> Any:
+        command = ["promtool", "query", "--format=json", kind, dashboard, *arguments]
+        return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+
+    assert len(when(lambda: query("instant", "loss"))) == 1
+    assert len(query("range", "loss")[0]["values"]) > 1
+    assert {"loss", "orch_raft_term"} <= {*query("labels", "__name__")}
+    coordinators = query("labels", "orch_process", "--match=orch_raft_term")
+    assert "c1" in coordinators
+    assert {series["orch_process"] for series in query("series", "--match=orch_raft_term")} == {*coordinators}

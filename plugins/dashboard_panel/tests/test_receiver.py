@@ -94,9 +94,16 @@ def points(store: Store, name: str, **labels: str) -> list[tuple[float, float]]:
 
 
 def test_a_gauge_is_a_series_per_resource() -> None:
-    store = store_of(request(gauge(0.5)), request(gauge(0.25), worker="w1"))
-    assert points(store, "orch.train.loss", orch_worker="w0") == [(0, 0.5)]
-    assert points(store, "orch_train_loss_ratio", orch_worker="w1") == [(0, 0.25)]
+    store = store_of(request(gauge(0.5, name="my.load")), request(gauge(0.25, name="my.load"), worker="w1"))
+    assert points(store, "my.load", orch_worker="w0") == [(0, 0.5)]
+    assert points(store, "my_load_ratio", orch_worker="w1") == [(0, 0.25)]
+
+
+@pytest.mark.parametrize("name", ["loss", "orch.train.loss", "orch_train_loss_ratio"])
+def test_the_loss_is_one_series_whichever_worker_reports_it(name: str) -> None:
+    store = store_of(request(gauge(0.5)), request(gauge(0.5), worker="w1"), request(gauge(0.25, T0 + 1), worker="w2"))
+    assert points(store, name) == [(0, 0.5), (1, 0.25)]
+    assert not store.counts["dropped.out_of_order"]
 
 
 def test_a_counter_begins_at_zero_when_it_started() -> None:

@@ -8,11 +8,11 @@ import pytest
 from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_spelling_hints import unknown_metrics
 from orch_dashboard_panel.plugin import orch_check_alerts
+from orch_dashboard_panel.rule_book import RuleBook
 from orch_dashboard_panel.rules import (
     SEVERITIES,
     AlertRule,
     RecordingRule,
-    RuleBook,
     RuleError,
     check_file,
     default_rules,
@@ -197,11 +197,10 @@ def test_matchers_fit_whole_values() -> None:
     ("query", "hint"),
     [
         ("orch_train_loss > 5", "did you mean 'orch_train_loss_ratio'?"),
-        ("loss > 5", "did you mean 'orch_train_loss_ratio'?"),
         ("1 < -max(delta(orch_step_numbr[1m]))", "did you mean 'orch_step_number'?"),
         ("orch_step_duration_seconds", "did you mean 'orch_step_duration_seconds_sum'?"),
         ("my:stepz", "did you mean 'my:steps'?"),
-        ("accuracy < 1", 'orch_train_logged_ratio{orch_name="accuracy"}'),
+        ("accuracy < 1", "the script must log a value with this name"),
     ],
 )
 def test_the_check_warns_of_an_unknown_metric(tmp_path: Path, query: str, hint: str) -> None:

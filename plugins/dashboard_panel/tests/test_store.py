@@ -20,7 +20,7 @@ from orch_dashboard_panel.series_buffers import (
 )
 from orch_dashboard_panel.store import NAMES_LIMIT, PHASES_LIMIT, Event, Names, Phase, Store
 
-LOSS = Metric("orch.train.loss", Kind.GAUGE, "1")
+GAUGE = Metric("orch.gpu.utilization", Kind.GAUGE, "1")
 T0 = 1_800_000_000.0
 
 
@@ -37,15 +37,15 @@ def test_a_nan_does_not_hide_the_extremes_of_its_window() -> None:
 
 
 def test_a_metric_is_listed_once_although_only_some_of_its_sources_describe_it() -> None:
-    store, described = Store(), Metric(LOSS.name, LOSS.kind, LOSS.unit, "The newest loss")
+    store, described = Store(), Metric(GAUGE.name, GAUGE.kind, GAUGE.unit, "How busy the GPU is")
     store.series_of(described, "", (("orch_worker", "w0"),))
-    store.series_of(LOSS, "", ())
+    store.series_of(GAUGE, "", ())
     assert store.metrics() == {described: 2}
 
 
 def test_points_that_are_not_newer_are_dropped_and_counted() -> None:
     store = Store()
-    series = store.series_of(LOSS, "", ())
+    series = store.series_of(GAUGE, "", ())
     assert series is not None
     for at in (1.0, 2.0, 2.0, 1.5, 3.0):
         store.add(series, at, at)
@@ -75,7 +75,7 @@ def test_data_older_than_an_hour_comes_from_windows_without_duplicates() -> None
 
 def test_a_series_beyond_the_limit_is_refused_and_counted() -> None:
     store = Store(series_limit=2)
-    made = [store.series_of(LOSS, "", (("worker", name),)) for name in ("w0", "w1", "w2", "w0")]
+    made = [store.series_of(GAUGE, "", (("worker", name),)) for name in ("w0", "w1", "w2", "w0")]
     assert [series is None for series in made] == [False, False, True, False]
     assert store.counts["dropped.series_limit"] == 1
 
@@ -108,7 +108,7 @@ def test_a_restarted_process_continues_its_series() -> None:
 
 def test_a_series_is_stale_after_three_intervals() -> None:
     store = Store()
-    series = store.series_of(LOSS, "", ())
+    series = store.series_of(GAUGE, "", ())
     assert series is not None
     assert series.stale_after_s == 10.0  # a leader that died after one export must not look alive for minutes
     for at in range(0, 50, 10):
@@ -148,12 +148,12 @@ def test_series_of_dead_workers_are_evicted_and_an_evicted_sender_may_return() -
         request = ExportMetricsServiceRequest()
         sent = request.resource_metrics.add()
         sent.resource.attributes.add(key="orch.worker").value.string_value = f"w1.{worker}"
-        metric = sent.scope_metrics.add().metrics.add(name=LOSS.name)
+        metric = sent.scope_metrics.add().metrics.add(name=GAUGE.name)
         metric.gauge.data_points.add(time_unix_nano=int(at_s * 1e9), as_double=1.0)
         intake.metrics(request)
 
     def workers() -> list[str]:
-        return [dict(series.labels)["orch_worker"] for series in store.named(LOSS.name)]
+        return [dict(series.labels)["orch_worker"] for series in store.named(GAUGE.name)]
 
     for worker in range(1, 31):
         send(worker, T0 + 1000 * worker)

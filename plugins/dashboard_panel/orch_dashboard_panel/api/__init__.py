@@ -1,8 +1,8 @@
 """The dashboard's HTTP API: REST under /api/v1, the WebSocket stream, /metrics and /healthz.
 
-/api/openapi.json describes the REST routes, and /api shows that description. `query` and `query_range` respond in
-Prometheus' format and also accept POST. An invalid request gets a 4xx response with a one-sentence message. Access
-control is in `access_control.py`.
+/api/openapi.json describes the REST routes, and /api shows that description. The routes that Prometheus has too
+respond in its format, and accept POST where it does. An invalid request gets a 4xx response with a one-sentence
+message. Access control is in `access_control.py`.
 """
 
 from collections.abc import Mapping
@@ -19,6 +19,7 @@ from orch_dashboard_panel.api import (
     actions,
     alerts,
     description_page,
+    discovery,
     job,
     metrics,
     spans_and_events,
@@ -46,6 +47,7 @@ def create_app(board: DashboardState) -> FastAPI:
     )
     app.include_router(job.router(board), prefix=API, tags=["job"], responses=REFUSED)
     app.include_router(metrics.router(board), prefix=API, tags=["metrics"])
+    app.include_router(discovery.router(board), prefix=API, tags=["metrics"])
     app.include_router(spans_and_events.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
@@ -63,7 +65,7 @@ def _add_error_handlers(app: FastAPI) -> None:
     @app.exception_handler(RequestValidationError)
     async def invalid(request: Request, error: RequestValidationError) -> Json:
         sentence = "; ".join(_problem(problem) for problem in error.errors())
-        if request.url.path in QUERIES:
+        if request.url.path in QUERIES or request.url.path.startswith((f"{API}/label/", f"{API}/metadata")):
             return _as_prometheus(BadQuery(sentence))
         return Json({"detail": sentence}, 422)
 

@@ -1,15 +1,20 @@
-"""The API routes that need a token: they add or remove workers, mute alerts and insights, and validate alert rules."""
+"""The API routes that need a token: they add or remove workers, mute alerts and insights, and change alert rules."""
 
 import asyncio
-from typing import Annotated
+import re
+from collections.abc import Callable
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, HTTPException, Path
 from pydantic import Field
 
+from orch_dashboard_panel import page_rules
 from orch_dashboard_panel.api.shared_types import MISSING, Json, Refusal, Strict
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read
+
+RULE_NAME = r"^[A-Za-z][A-Za-z0-9_-]{0,99}$"
 
 
 class Drain(Strict):
@@ -35,6 +40,14 @@ class Acknowledgement(Strict):
 
 class RuleText(Strict):
     text: Annotated[str, Field(max_length=SIZE_LIMIT)]
+
+
+class NewRule(Strict):
+    name: Annotated[str, Field(max_length=1000, examples=["LossHigh"])]
+    expr: Annotated[str, Field(max_length=10_000, examples=["loss > 5"])]
+    duration: Annotated[str, Field(alias="for", max_length=100, examples=["30s"])] = ""
+    severity: Literal["critical", "error", "warning", "info"] = "warning"
+    summary: Annotated[str, Field(max_length=1000)] = ""
 
 
 def router(board: DashboardState) -> APIRouter:
@@ -88,6 +101,27 @@ def router(board: DashboardState) -> APIRouter:
         except RuleError as error:
             raise HTTPException(400, str(error)) from error
         return Json({"rules": len(found.rules), "groups": len(found.groups)})
+
+    @api.post("/alerts/rules", summary="Add an alert rule to this job, or change one that was added in this way")
+    async def put_rule(rule: NewRule) -> Json:
+        if not re.fullmatch(RULE_NAME, rule.name):
+            raise HTTPException(400, "give the rule a name of letters, digits, - and _, such as LossHigh")
+        change_rules(lambda: board.rulebook.put(page_rules.entry(**rule.model_dump())))
+        return Json({"said": f"The rule {rule.name} is in force."})
+
+    @api.delete("/alerts/rules/{name}", summary="Remove a rule that was added here or on the page", responses=MISSING)
+    async def remove_rule(name: Annotated[str, Path(pattern=RULE_NAME)]) -> Json:
+        if name not in board.rulebook.added:
+            raise HTTPException(404, f"no rule {name} was added here; your other rules are in {board.rulebook.path}")
+        change_rules(lambda: board.rulebook.remove(name))
+        return Json({"said": f"The rule {name} is removed."})
+
+    def change_rules(change: Callable[[], None]) -> None:
+        try:
+            change()
+        except RuleError as error:
+            raise HTTPException(400, str(error)) from error
+        board.reload_rules(board.clock())
 
     return api
 

@@ -4,10 +4,12 @@ from typing import Any
 
 from fastapi import APIRouter
 
-from orch_dashboard_panel import telemetry_export
+from orch_dashboard_panel import page_rules, telemetry_export
 from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.shared_types import Json, Limit
 from orch_dashboard_panel.dashboard_state import DashboardState
+from orch_dashboard_panel.metric_spelling_hints import unknown_names
+from orch_dashboard_panel.rules import Rule
 
 
 def router(board: DashboardState) -> APIRouter:
@@ -29,7 +31,7 @@ def router(board: DashboardState) -> APIRouter:
             {
                 "name": group.name,
                 "interval_s": group.interval_s,
-                "rules": [{**describe_rule(rule), **rule_health(board, group.name, rule.name)} for rule in group.rules],
+                "rules": [rule_report(board, group.name, rule) for rule in group.rules],
             }
             for group in alerts.rules.groups
         ]
@@ -49,7 +51,14 @@ def router(board: DashboardState) -> APIRouter:
     return api
 
 
-def rule_health(board: DashboardState, group: str, rule: str) -> dict[str, Any]:
+def rule_report(board: DashboardState, group: str, rule: Rule) -> dict[str, Any]:
+    """Return a rule with the result of its last evaluation, and a `warning` if it uses an unknown name."""
+    warning = unknown_names(rule.expression, board.store, board.alerts.rules.rules)
+    is_editable = group == page_rules.GROUP and rule.name in board.rulebook.added
+    return {**describe_rule(rule), **_health(board, group, rule.name), "warning": warning, "editable": is_editable}
+
+
+def _health(board: DashboardState, group: str, rule: str) -> dict[str, Any]:
     state = board.alerts.state_of(group, rule)
     health = board.alerts.health.get((group, rule))
     if health is None:

@@ -1,13 +1,13 @@
 """API routes that list metrics, answer Prometheus-compatible queries, and export data.
 
 `/export` returns metric samples. `/steps` returns the values that the training script logged, one row per training
-step, as CSV or JSON Lines.
+step, as CSV, JSON or JSON Lines.
 """
 
 import asyncio
 import difflib
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from itertools import chain, takewhile
 from typing import Annotated, Any, Final, Literal
@@ -24,7 +24,6 @@ from orch_dashboard_panel.api.shared_types import (
     MISSING,
     REFUSED,
     Json,
-    Limit,
     Moment,
     PromQL,
     Step,
@@ -42,6 +41,11 @@ NAMES_LIMIT = 100
 NO_STEPS_MESSAGE: Final = "no step has logged anything yet"
 OLD_RELEASE_HINT: Final = ", or an earlier version of orch has recorded this job: then /api/v1/export has the metrics"
 MEDIA_TYPES: Final = {"csv": "text/csv", "json": "application/json", "jsonl": "application/x-ndjson"}
+STEP_WRITERS: Final[dict[str, Callable[..., Iterable[str | bytes]]]] = {
+    "csv": telemetry_export.steps_as_csv,
+    "json": telemetry_export.steps_as_array,
+    "jsonl": telemetry_export.steps_as_json,
+}
 
 Names = Annotated[list[str], Query(max_length=NAMES_LIMIT, description="as in run.log(NAME=...); none: all")]
 Mark = Annotated[bool, Query(description="begin a CSV file with a byte order mark, for spreadsheets")]
@@ -71,14 +75,6 @@ def router(board: DashboardState) -> APIRouter:
         known = sorted(board.store.metrics().items(), key=lambda item: item[0].name)
         rows = [{**asdict(metric), "prometheus": metric.prometheus, "series": count} for metric, count in known]
         return Json({"metrics": rows})
-
-    @api.get("/series", summary="Series that a selector finds, with their newest value", responses=REFUSED)
-    async def series(match: PromQL, limit: Limit = 1000) -> Json:
-        found = _selected(board, match)
-        rows = [
-            {**telemetry_export.describe(s), "at_s": s.ring.newest_s, "value": s.ring.newest} for s in found[:limit]
-        ]
-        return Json({"series": rows, "total": len(found)})
 
     @api.get("/query", summary="A query at one time, in Prometheus' form", responses=PROM)
     async def query(query: PromQL, time: Moment | None = None) -> Json:
@@ -110,7 +106,7 @@ def router(board: DashboardState) -> APIRouter:
         bom: Mark = False,
     ) -> StreamingResponse:
         with board.store.lock:
-            chosen = list(board.store.series.values()) if match is None else _selected(board, match, strict=True)
+            chosen = list(board.store.series.values()) if match is None else _selected(board, match)
         start_s, end_s = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
         if format == "csv":
             return _download(telemetry_export.as_csv(board.store, chosen, start_s, end_s), board.job.name, format, bom)
@@ -120,7 +116,7 @@ def router(board: DashboardState) -> APIRouter:
     @api.get("/steps", summary="One row per step with all that the script has logged", responses=TABLE)
     async def steps(
         metric: Names = [],  # noqa: B006  # FastAPI copies it
-        format: Literal["csv", "jsonl"] = "csv",
+        format: Literal["csv", "json", "jsonl"] = "csv",
         start: Moment | None = None,
         end: Moment | None = None,
         bom: Mark = False,
@@ -136,8 +132,7 @@ def router(board: DashboardState) -> APIRouter:
         first = min((curve.step[0] for curve in recorded.values()), default=math.inf)
         before = takewhile(lambda row: row.step < first, board.logged(*period))  # from a release without curves
         found = chain(before, recorded_curves.logged(recorded, *period))
-        write = telemetry_export.steps_as_csv if format == "csv" else telemetry_export.steps_as_json
-        return _download(write(found, names), f"{board.job.name}-steps", format, bom)
+        return _download(STEP_WRITERS[format](found, names), f"{board.job.name}-steps", format, bom)
 
     return api
 
@@ -158,22 +153,27 @@ def _chosen(known: Sequence[str], wanted: Sequence[str]) -> Sequence[str]:
     return list(dict.fromkeys(wanted)) or known
 
 
-def _selected(board: DashboardState, match: str, *, strict: bool = False) -> list[Series]:
+def _selected(board: DashboardState, match: str) -> list[Series]:
     """Return the time series that match the PromQL selector `match`.
 
-    Raises HTTPException (400) for an invalid selector. With `strict`, an empty result is an error too, unless the
-    selector names a built-in orch metric that has no data yet.
+    An empty result raises HTTPException (400), unless the selector names a built-in metric that has no data yet.
     """
-    try:
-        selector = parse(match)
-    except QueryError as error:
-        raise HTTPException(400, str(error)) from error
-    if not isinstance(selector, Selector) or selector.range_s or selector.offset_s:
-        raise HTTPException(400, "match should be a selector and nothing else")
-    found = select(board.store, selector.matchers)
-    if strict and not found and (mistake := metric_spelling_hints.mistake(board.store, selector.matchers)):
+    matchers = parse_selector(match).matchers
+    found = select(board.store, matchers)
+    if not found and (mistake := metric_spelling_hints.mistake(board.store, matchers)):
         raise HTTPException(400, mistake)
     return found
+
+
+def parse_selector(text: str) -> Selector:
+    """Parse a PromQL selector without a range or an offset. Raises BadQuery."""
+    try:
+        selector = parse(text)
+    except QueryError as error:
+        raise BadQuery(str(error)) from error
+    if not isinstance(selector, Selector) or selector.range_s or selector.offset_s:
+        raise BadQuery("match should be a selector and nothing else")
+    return selector
 
 
 class BadQuery(Exception):

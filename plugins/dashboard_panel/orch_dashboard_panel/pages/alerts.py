@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from orch_dashboard_panel.pages.browser_tab import BrowserTab
 from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.content import lists, markup
 from orch_dashboard_panel.pages.content.colors import SEVERITY_HUES
@@ -20,16 +21,19 @@ from orch_dashboard_panel.pages.content.markup import (
     tag,
 )
 from orch_dashboard_panel.pages.content.units import DASH, format_duration, listed, short, when
+from orch_dashboard_panel.pages.rule_editor import RuleEditor
 
 NO_ALERT: Final = "No alert has fired in this job."
+AS_ALERT: Final[Json] = {"severity": "", "annotations": {}, "for_s": 0}  # what a recording rule lacks
 
 
 class Alerts(Page):
-    def __init__(self) -> None:
+    def __init__(self, tab: BrowserTab) -> None:
         super().__init__(
             "Alerts and insights",
             Card("Alerts", lists.active_alerts),
             Card("Insights", lists.insights, "what to do next"),
+            RuleEditor(tab),
             Card("Rules", rules, width=8),
             [Card("History", history, "newest first", width=4), Card("Silences", silences)],
         )
@@ -38,14 +42,18 @@ class Alerts(Page):
 @shared
 def rules(job: JobView) -> CaptionedHtml:
     book = job.fetch("rules")
-    rows = [_rule(job, rule) for rule in book["rules"] if rule["kind"] != "record"]
-    note = f"{len(rows)} rules{', as they were at the end' * job.is_over}; add your own in {book['file']}"
+    shown = [rule for rule in book["rules"] if rule["kind"] != "record" or rule["warning"]]
+    shown.sort(key=lambda rule: not (rule["editable"] or rule["warning"] or rule["error"]))
+    rows = [_rule(job, {**AS_ALERT, **rule}) for rule in shown]
+    note = f"{len(rows)} rules{', as they were at the end' * job.is_over}; rules can also be written in {book['file']}"
     return CaptionedHtml(table("rule|state|severity|fires when|for|value", rows), book["error"] or note)
 
 
 def _rule(job: JobView, rule: Json) -> Html:
     word = "no data" if rule["state"] == "inactive" and job.status["telemetry"] != "received" else rule["state"]
     hue = "dim" if job.is_over else {"firing": "bad", "pending": "warn"}.get(word, "dim")
+    if rule["warning"] and word == "inactive":
+        word, hue = "unknown name", "warn"
     query, condition = rule["query"], rule["annotations"].get("condition")
     return row(
         bold(rule["name"]),
@@ -54,10 +62,17 @@ def _rule(job: JobView, rule: Json) -> Html:
         join(
             el("div", condition, el("span.promql", query, title=query)) if condition else el("code", query),
             rule["error"] and el("div.failed", rule["error"]),
+            rule["warning"] and el("div", colored(rule["warning"], "warn")),
+            rule["editable"] and _changes(rule["name"]),
         ),
         number(format_duration(rule["for_s"]) if rule["for_s"] else "at once"),
         number(listed([short(one["value"]) for one in rule["values"]], 3) or DASH),
     )
+
+
+def _changes(name: str) -> Html:
+    remove = markup.action("Remove", f"alerts/rules/{name}", "DELETE", f"Remove the rule {name}?")
+    return el("div.does", el("button.small", "Change", data_route=f"alerts/{name}"), remove)
 
 
 @shared

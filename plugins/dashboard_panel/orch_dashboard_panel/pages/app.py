@@ -25,6 +25,7 @@ from orch_dashboard_panel.pages.logs import Logs
 from orch_dashboard_panel.pages.overview import Overview, OverviewDetails
 from orch_dashboard_panel.pages.reader import Reader
 from orch_dashboard_panel.pages.resources import Resources
+from orch_dashboard_panel.pages.stacks import Stacks
 from orch_dashboard_panel.pages_process import PATH_HEADER
 from orch_dashboard_panel.runs import style
 from orch_dashboard_panel.runs.page import RunsPage
@@ -35,6 +36,7 @@ PERIODS_S: Final = {"1 min": 60, "5 min": 300, "15 min": 900, "1 h": 3600, "1 da
 DETAILS: Final = "details"  # the lower part of the Overview, which has no entry in the navigation
 LOAD_TIMEOUT_TICKS = 3  # for the data of a new page, which costs much less if it is sent in one piece
 PREPARE_TICKS = 10
+FREEZE, UNFREEZE = "Freeze page", "Unfreeze page"
 
 logger = logging.getLogger(__name__)
 
@@ -43,7 +45,7 @@ class App:
     """The dashboard in one browser tab, which shows the job named `job` with the data that `reader` fetches.
 
     `snapshot` is the cache of jobs that the Runs page may show. `is_owner` is true if the viewer has the job owner's
-    token, which the Logs page requires.
+    token, which the Logs and Stacks pages require.
     """
 
     def __init__(self, reader: Reader, snapshot: Snapshot, job: str, *, is_owner: bool) -> None:
@@ -57,8 +59,9 @@ class App:
             "cluster": ("Cluster", Cluster),
             "incidents": ("Incidents", Incidents),
             "logs": ("Logs", lambda: Logs(is_owner=is_owner)),
+            "stacks": ("Stacks", lambda: Stacks(is_owner=is_owner)),
             "resources": ("Resources", Resources),
-            "alerts": ("Alerts and insights", Alerts),
+            "alerts": ("Alerts and insights", lambda: Alerts(tab)),
             "explore": ("Explore", lambda: Explore(tab)),
             "runs": ("Runs", lambda: RunsPage(snapshot, [job], tab.time_zone())),
             **pages,
@@ -68,14 +71,15 @@ class App:
         self._choices: dict[str, str] = {}  # by page
         self._facts, self._clock, self._problems = pane(), pane(), pane()
         self._period = pn.widgets.Select(options=[*PERIODS_S], value="5 min", **style.widget(width=104))
-        self._pause = pn.widgets.Toggle(label="Pause", **style.widget())
+        self._pause = pn.widgets.Toggle(label=FREEZE, **style.widget())
         self._name, self._changed_tick = "", reader.tick  # the visible page, and when the viewer last acted
         self._unfinished = [*self._menu]  # the pages that this tab has not received since the job's end
         self._has_status = self._is_scheduled = self._needs_update = False
-        tab.param.watch(self._on_change, ["route", "colors"])
+        tab.param.watch(self._on_change, ["route", "colors", "zoom"])
         tab.param.watch(lambda _: self._schedule(), "has_all_scripts")
+        self._period.param.watch(lambda _: tab.param.update(zoom=[]), "value")
         self._period.param.watch(self._on_change, "value")
-        self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
+        self._pause.param.watch(lambda event: event.obj.param.update(label=UNFREEZE if event.new else FREEZE), "value")
         self._opens_overview = pn.state.headers.get(PATH_HEADER) == "/"
         if self._opens_overview:
             reader.listeners.add(self._prepare)
@@ -197,7 +201,8 @@ class App:
             self._unfinished.remove(name)
 
     def _view(self, page: str) -> JobView:
-        return self._reader.view(PERIODS_S[self._period.value], self._choices.get(page, ""), self._tab.time_zone())
+        period_s = PERIODS_S[self._period.value]
+        return self._reader.view(period_s, self._choices.get(page, ""), self._tab.time_zone(), self._tab.zoomed_times())
 
     def _show_header(self, job: JobView) -> None:
         if not self._has_status and job.status["status"] != "unknown":

@@ -12,6 +12,7 @@ export function render({ model }) {
   model.zone_offset_min = -new Date().getTimezoneOffset()
   followTheme(model)
   followRoute(model)
+  followZoom(model)
   acknowledgeUpdates(model)
   watchConnection(model)
   setTimeout(loadLaterScripts, LATEST_SCRIPTS_MS, model) // a hidden tab paints nothing
@@ -22,10 +23,11 @@ export function render({ model }) {
     const asked = JSON.parse(questions, fill)
     if (confirm(asked[value] ?? asked[""])) act(JSON.parse(action, fill))
   })
+  addEventListener("orch-request", ({ detail }) => act(detail))
   document.addEventListener("click", onClick)
   // An update could replace a link of a table between the press and the release of the button.
   document.addEventListener("pointerdown", event => {
-    if (event.button === 0 && event.pointerType === "mouse") closest(event, "a.host")?.click()
+    if (event.button === 0 && event.pointerType === "mouse") closest(event, "a.host, a.tile, a.replay")?.click()
   })
 }
 
@@ -52,6 +54,13 @@ function followRoute(model) {
   history.pushState = history.replaceState // Panel would add an entry for every click on the Runs page
   addEventListener("hashchange", show)
   show()
+}
+
+// A chart reports the times that the viewer has dragged over, or none after a double click.
+function followZoom(model) {
+  addEventListener("orch-zoom", ({ detail }) => { model.zoom = detail })
+  byId("unzoom").addEventListener("click", () => { model.zoom = [] })
+  model.on("zoom", () => { byId("unzoom").hidden = model.zoom.length === 0 })
 }
 
 // The server waits for this, so a hidden tab costs nothing, and a slow one never falls behind.
@@ -117,7 +126,7 @@ async function onClick(event) {
     await navigator.clipboard?.writeText(copy)
     notify(navigator.clipboard ? "Copied." : "The browser allows copying only over HTTPS: select the text.")
   }
-  if (action) {
+  if (action && (!target.dataset.question || confirm(target.dataset.question))) {
     target.disabled = true
     await act(JSON.parse(action))
     target.disabled = false

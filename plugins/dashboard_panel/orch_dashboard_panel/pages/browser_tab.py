@@ -12,11 +12,14 @@ from panel.custom import JSComponent
 
 from orch_dashboard_panel.runs.style import widget
 
+LATEST_S = 1e10  # the year 2286
+
 
 class BrowserTab(JSComponent):
     """An invisible component that reports the browser tab's URL, its theme and which updates it has rendered."""
 
     route = param.String("", doc="The address after #, such as incidents/3.")
+    zoom = param.List(default=[], doc="The Unix times between which the time charts are zoomed, if they are.")
     colors = param.Dict({}, doc="The colors of the theme, which a canvas cannot take from CSS.")
     zone_name = param.String("", doc="The browser's time zone, such as Europe/Berlin.")
     zone_offset_min = param.Integer(0, bounds=(-1439, 1439), doc="That zone's present offset from UTC.")
@@ -40,6 +43,13 @@ class BrowserTab(JSComponent):
             return ZoneInfo(self.zone_name)
         except (LookupError, ValueError, OSError):
             return timezone(timedelta(minutes=self.zone_offset_min))
+
+    def zoomed_times(self) -> tuple[float, float] | None:
+        """Return the start and the end of the viewer's zoom, which are at least a second apart, or None."""
+        match self.zoom:
+            case [int() | float() as start_s, int() | float() as end_s] if 0 < start_s < end_s < LATEST_S:
+                return float(start_s), float(max(end_s, start_s + 1))
+        return None
 
     def navigate(self, route: str) -> None:
         self._send_msg({"route": route})

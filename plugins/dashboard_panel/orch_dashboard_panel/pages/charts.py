@@ -6,11 +6,12 @@ would slow down page loading.
 
 import pickle
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 import panel as pn
-from bokeh import models
+from bokeh import events, models
 from bokeh.core.property.descriptors import UnsetValueError
 from bokeh.core.property.validation import validate
 from bokeh.core.property.vectorization import value
@@ -18,7 +19,7 @@ from bokeh.core.property.vectorization import value
 from orch_dashboard_panel.pages.cards import Card, set_markup
 from orch_dashboard_panel.pages.content import lines, markers
 from orch_dashboard_panel.pages.content.colors import GREEN, GREY
-from orch_dashboard_panel.pages.content.job_view import JobView, Line
+from orch_dashboard_panel.pages.content.job_view import JobView, Line, zoomed
 from orch_dashboard_panel.pages.content.lines import Lines
 from orch_dashboard_panel.pages.content.timelines import Bars
 from orch_dashboard_panel.runs.style import AXIS, FONT, GRID, LOCAL_TIME_TICKS, NUMBER_TICKS, PLOT
@@ -27,10 +28,16 @@ LABEL: Final[dict[str, Any]] = {"text_font": value(FONT), "text_font_size": "10p
 TICKS_S: Final = (0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200)
 ROW_HEIGHT, TICK_WIDTH, DEFAULT_WIDTH = 13, 95, 500  # pixels
 BARS_PER_S, MAX_TICKS = 1000, 8  # a denser chart is updated less often
+PERCENT_TICKS: Final = 'return Number((100 * tick).toPrecision(6)) + "%"'
+#: Reports a drag or a double click to browser_tab.js. The server then zooms all time charts of the tab.
+REPORT_ZOOM: Final = """const detail = cb_obj.x0 === undefined ? [] : [cb_obj.x0 / 1000, cb_obj.x1 / 1000]
+dispatchEvent(new CustomEvent("orch-zoom", { detail }))"""
 
 
 class _ChartCard(Card):
     """The base class of chart cards. The plot and each of its layers are created when they first have data."""
+
+    _follows_zoom = False
 
     def __init__(
         self, title: str, content: Callable[[JobView], Any], about: str = "", *, height: int = 190,
@@ -39,6 +46,7 @@ class _ChartCard(Card):
         super().__init__(title, content, about, **options)
         self._height, self._pans = height, pans
         self._plot: Any = None
+        self._zoom_tool: models.BoxZoomTool | None = None
         self._is_time: bool | None = None
         self._layers: dict[str, tuple[models.ColumnDataSource, bytes]] = {}  # each with its data, for comparison
 
@@ -57,6 +65,8 @@ class _ChartCard(Card):
                 if chart.is_time
                 else models.NumeralTickFormatter(),
             )
+            if self._zoom_tool is not None:
+                self._plot.toolbar.active_drag = self._zoom_tool if chart.is_time else None
         if chart.is_time:  # Bokeh's DatetimeTicker consists of a dozen models
             min_s = (chart.end - chart.start) * TICK_WIDTH / self._pixels()
             interval_s = next((one for one in TICKS_S if one >= min_s), 86_400 * (min_s // 86_400 + 1))
@@ -73,6 +83,12 @@ class _ChartCard(Card):
         )  # fmt: skip
         if self._pans:
             plot.add_tools(models.PanTool(dimensions="width"))
+        elif self._follows_zoom:
+            self._zoom_tool = models.BoxZoomTool(dimensions="width")
+            plot.add_tools(self._zoom_tool)
+            report = models.CustomJS(code=REPORT_ZOOM)
+            plot.js_on_event(events.RangesUpdate, report)
+            plot.js_on_event(events.DoubleTap, report)
         return plot
 
     def _layer(self, name: str, glyphs: Callable[[], Sequence[Any]], *tooltips: str, **columns: Any) -> None:
@@ -111,11 +127,23 @@ class LineCard(_ChartCard):
         content: A function that receives a `JobView`, and returns a list of `Line` objects, or None to hide the card.
         about: A remark beside the title.
         height: The chart's height in pixels.
-        pans: Whether the viewer can drag the chart sideways.
+        pans: Whether dragging moves the chart sideways. By default, it zooms all time charts.
         **options: The other arguments of `Card`, such as `width` and `controls`.
     """
 
     _max_flags = 0
+    _follows_zoom = True
+
+    def refresh(self, job: JobView, tick: int, colors: dict[str, str]) -> bool:
+        """Update the card like any other, with the data of the viewer's zoom. Only the dashboard calls this.
+
+        `job` has the newest data, `tick` counts half seconds, and `colors` are the colors of the viewer's theme.
+        """
+        return super().refresh(zoomed(job), tick, colors)
+
+    def _show_placeholder(self, sentence: str, state: str) -> None:
+        if state != "loading" or self._plot is None or not self._body.visible:  # or each zoom would blank the page
+            super()._show_placeholder(sentence, state)
 
     def _new_plot(self) -> models.Plot:
         plot: Any = super()._new_plot()
@@ -126,7 +154,10 @@ class LineCard(_ChartCard):
 
     def _show(self, content: Lines | Sequence[Line], job: JobView, colors: dict[str, str]) -> None:
         chart = content if isinstance(content, Lines) else lines.over_time(job, content)
+        if job.zoom is not None and chart.is_time:
+            chart = replace(chart, start=job.zoom[0], end=job.zoom[1])
         self._frame(chart, colors)
+        self._plot.left[0].formatter.code = PERCENT_TICKS if chart.is_share else NUMBER_TICKS
         low, high = chart.bounds()
         self._plot.y_range.update(start=low, end=high)
         shown, dots = chart.lines, chart.dots()
@@ -135,7 +166,8 @@ class LineCard(_ChartCard):
             self._layer("area", lambda: [models.VArea(y1=0, y2="y", fill_color=GREEN, fill_alpha=0.16)], x=x, y=y)
         self._layer(
             "data", lambda: [models.MultiLine(line_color="color", line_width="width", line_alpha="alpha")],
-            "@label", "$data_y{0,0.[0000]}", xs=[self._x(line.x) for line in shown], ys=[line.y for line in shown],
+            "@label", "$data_y{0.0%}" if chart.is_share else "$data_y{0,0.[0000]}",
+            xs=[self._x(line.x) for line in shown], ys=[line.y for line in shown],
             **{field: [getattr(line, field) for line in shown] for field in ("label", "color", "width", "alpha")},
         )  # fmt: skip
         self._layer(
@@ -179,6 +211,17 @@ class BarCard(_ChartCard):
             "words", lambda: [models.Text(text_color="#0b0f14", x_offset=4, text_baseline="middle", **LABEL)],
             x=self._x(content.left[[*words]]).tolist(), y=content.row[[*words]].tolist(), text=[*words.values()],
         )  # fmt: skip
+
+
+class PeriodBarCard(BarCard):
+    """A `BarCard` over the viewer's period, which zooms with the line charts."""
+
+    _follows_zoom = True
+
+    def _show(self, content: Bars, job: JobView, colors: dict[str, str]) -> None:
+        if job.zoom is not None:
+            content = replace(content, start=job.zoom[0], end=job.zoom[1])
+        super()._show(content, job, colors)
 
 
 def _flag_glyphs() -> list[Any]:

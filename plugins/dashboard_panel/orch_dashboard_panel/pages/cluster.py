@@ -9,7 +9,7 @@ import panel as pn
 
 from orch_dashboard_panel.pages.browser_tab import action_button, set_questions
 from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, pane, set_options
-from orch_dashboard_panel.pages.charts import BarCard, LineCard
+from orch_dashboard_panel.pages.charts import BarCard, LineCard, PeriodBarCard
 from orch_dashboard_panel.pages.content import (
     confirmations,
     lines,
@@ -35,9 +35,7 @@ class Cluster(Page):
             "Cluster",
             Card("Outliers", processes.outliers, width=5),
             Card("Hosts", processes.hosts, width=7),
-            BarCard(
-                "Membership and leadership", membership.lanes, lanes, width=12, height=260, pans=True, key="members"
-            ),
+            PeriodBarCard("Membership and leadership", membership.lanes, lanes, width=12, height=260, key="members"),
             Card("Who can reach whom", reach.connectivity, "✓: the row receives what the column sends", width=12),
             Workers(),
             Card("Coordinators", processes.coordinators),

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import panel as pn
 
+from orch_dashboard_panel.metric_spelling_hints import as_selector
 from orch_dashboard_panel.pages.browser_tab import BrowserTab
 from orch_dashboard_panel.pages.cards import Card, Page, controls, pane, set_markup
 from orch_dashboard_panel.pages.charts import LineCard
@@ -24,7 +25,7 @@ from orch_jobs.curve_table import EVALUATED
 LINES_LIMIT = 40
 FIRST_QUERY: Final = "loss"
 HINT: Final = "a logged value, a metric or a query, such as rate(orch_train_samples_total[10s])"
-SELECTOR: Final = re.compile(r"\b[a-zA-Z_][\w:]*+\s*+(\{[^}]*\})?(?=\s*(\[|$|\)))")
+SELECTOR: Final = re.compile(r"\{\s*\"[^}]*\}|\b[a-zA-Z_][\w:]*+\s*+(\{[^}]*\})?(?=\s*(\[|$|\)))")
 COLUMNS: Final = {"metric": "19%", "kind": "7%", "unit": "7%", "series": "5%", "in queries": "22%", "meaning": "39%"}
 
 
@@ -47,7 +48,7 @@ class Explore(Page):
         form = [controls(self._query, show, self._exports)]
         super().__init__(
             "Explore",
-            LineCard("Result", self._chart, width=12, height=330, pans=True, controls=form, key="explore"),
+            LineCard("Result", self._chart, width=12, height=330, controls=form, key="explore"),
             Card("Metrics", self._catalogue, "click one to see its chart", width=12, key="catalogue"),
         )
 
@@ -96,7 +97,8 @@ def exports(query: str) -> Html:
 
 @shared
 def catalogue(job: JobView) -> pd.DataFrame:
-    rows = [(_link(name, name), "logged", "", 1, name, "Logged by the script") for name in training.logged_names(job)]
+    logged = training.logged_names(job)
+    rows = [(_link(name, name), "logged", "", 1, as_selector(name), "Logged by the script") for name in logged]
     for one in sorted(job.fetch("catalogue"), key=lambda one: one["name"]):
         query = name = one["prometheus"]
         if one["kind"] == "histogram":
@@ -109,7 +111,9 @@ def catalogue(job: JobView) -> pd.DataFrame:
 
 def _logged_name(job: JobView, query: str) -> str | None:
     """Return the full name of the script's training or evaluation metric called `query`, or None if there is none."""
-    return next((name for name in (query, EVALUATED + query) if name in training.logged_names(job)), None)
+    found = next((name for name in (query, EVALUATED + query) if name in training.logged_names(job)), None)
+    is_metric = found and any(query in (metric["name"], metric["prometheus"]) for metric in job.fetch("catalogue"))
+    return None if is_metric else found
 
 
 def _selector(logged: str) -> str:

@@ -3,7 +3,7 @@
 import panel as pn
 
 from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, set_options
-from orch_dashboard_panel.pages.charts import BarCard, LineCard
+from orch_dashboard_panel.pages.charts import BarCard, LineCard, PeriodBarCard
 from orch_dashboard_panel.pages.content import (
     curves,
     job_summary,
@@ -16,6 +16,7 @@ from orch_dashboard_panel.pages.content import (
 )
 from orch_dashboard_panel.pages.content.job_view import JobView, Missing, no_script_data_reason
 from orch_dashboard_panel.pages.content.lines import Lines
+from orch_dashboard_panel.pages.content.logged_grid import all_logged
 from orch_dashboard_panel.pages.curve_card import CurveCard
 from orch_dashboard_panel.runs.style import widget
 
@@ -46,11 +47,12 @@ class OverviewDetails(Page):
     def __init__(self, *added: Card) -> None:
         super().__init__(
             "Overview",
+            Card("All logged values", all_logged, "by step; click one to explore it", width=12),
             BarCard("Step timeline", timelines.gantt, width=7),
             BarCard("Stragglers", timelines.heatmap, "computing time of a step, relative to the median", width=5),
             Card("Alerts", lists.active_alerts, width=3),
             Card("Insights", lists.insights, "what to do next", width=5),
-            BarCard("Membership and leadership", membership.lanes, width=4),
+            PeriodBarCard("Membership and leadership", membership.lanes, width=4),
             LineCard("Step time by phase", steps.phase_times, width=5),
             UrgentCard("Events", lists.events, lists.ABOUT_EVENTS, width=7),
             LoggedValues(),
@@ -65,7 +67,7 @@ class LoggedValues(LineCard):
         self._value = pn.widgets.Select(**widget(width=240))
         self._axis = pn.widgets.RadioButtonGroup(options=["By step", "By time"], **widget(css_classes=["choices"]))
         row = controls(self._value, self._axis)
-        super().__init__("Logged values", self._chart, width=12, controls=[row], key="logged")
+        super().__init__("A logged value in detail", self._chart, width=12, controls=[row], key="logged")
 
     def _chart(self, job: JobView) -> Lines:
         if not (names := training.logged_names(job)):

@@ -15,14 +15,15 @@ from datetime import UTC, tzinfo
 from pathlib import Path
 from typing import Any, Final
 
-from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Request
+from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Request, Zoom
 from orch_jobs.curve_table import columns
 from orch_jobs.job import read_curves
 
 TICK_S = 0.5
 KEPT_TICKS = 20  # after a request's last use
 URGENT: Final = frozenset({"status", "events", "has_result"})  # fetched in every tick; others in every second one
-COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details", "logs"})  # each has its own task
+#: Each request of these kinds has its own task.
+COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details", "logs", "rule_preview", "stacks"})
 HAS_RESULT, CURVES = ("has_result",), ("curves",)
 COSTLY_SHARE = 0.02  # of the time
 COSTLY_REST_S = (2.0, 30.0)  # at least, at most
@@ -38,16 +39,17 @@ class Reader:
         self._used: dict[Request, int] = {}  # the tick of the last use
         self._results: dict[Request, Any] = {}
         self._followers: dict[Request, asyncio.Task[None]] = {}
-        self._views: dict[tuple[float, str, tzinfo], JobView] = {}
+        self._views: dict[tuple[float, str, tzinfo, Zoom], JobView] = {}
         self._woken = asyncio.Event()
         self._has_result = False
 
-    def view(self, period_s: float, choice: str = "", zone: tzinfo = UTC) -> JobView:
+    def view(self, period_s: float, choice: str = "", zone: tzinfo = UTC, zoom: Zoom = None) -> JobView:
         """Return a `JobView` of the last `period_s` seconds, which all viewers with the same arguments share.
 
         `choice` is the item selected in the URL, such as "3" in ``#incidents/3``. `zone` is the viewer's time zone.
         """
-        return self._views.setdefault((period_s, choice, zone), JobView(self._result, period_s, choice, zone))
+        settings = (period_s, choice, zone, zoom)
+        return self._views.setdefault(settings, JobView(self._result, *settings))
 
     def has_result(self) -> bool:
         """Return whether the job has ended and every `JobView` has the job's final data."""

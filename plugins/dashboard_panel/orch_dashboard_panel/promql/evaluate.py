@@ -10,6 +10,7 @@ from typing import Any, Final, TypeAlias, assert_never
 
 import numpy as np
 
+from orch_dashboard_panel.logged_metrics import PROCESS_LABELS
 from orch_dashboard_panel.metric_names import Labels, without
 from orch_dashboard_panel.promql import functions
 from orch_dashboard_panel.promql.functions import Flags, Windows
@@ -271,10 +272,13 @@ def select(store: Store, matchers: Sequence[Matcher]) -> list[Series]:
     with store.lock:
         candidates = list(store.named(names[0])) if names else list(store.series.values())
     others = [m for m in matchers if not (m.label == "__name__" and m.operator == "=")]
-    return [series for series in candidates if all(_passes(series, matcher) for matcher in others)]
+    if names and candidates and candidates[0].is_logged:  # rules from when each worker had its own series pick one
+        others = [matcher for matcher in others if matcher.label not in PROCESS_LABELS]
+    return [series for series in candidates if all(passes(series, matcher) for matcher in others)]
 
 
-def _passes(series: Series, matcher: Matcher) -> bool:
+def passes(series: Series, matcher: Matcher) -> bool:
+    """Return whether a series satisfies a matcher."""
     if matcher.label == "__name__":
         return matcher.accepts(series.prometheus) or matcher.accepts(series.name)
     return matcher.accepts(next((value for key, value in series.labels if key == matcher.label), ""))

@@ -1,7 +1,7 @@
 """The nodes of a PromQL syntax tree. Each has its position in the query, for error messages."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from enum import StrEnum
 from typing import TypeAlias
 
@@ -161,3 +161,18 @@ def kind_of(expression: Expression) -> Kind:
         case Binary():
             both = {kind_of(expression.left), kind_of(expression.right)}
             return Kind.SCALAR if both == {Kind.SCALAR} else Kind.VECTOR
+
+
+def selectors_in(expression: Expression) -> list[Selector]:
+    """Return all selectors within an expression."""
+    found = []
+    nodes: list[object] = [expression]
+    while nodes:
+        match nodes.pop():
+            case Selector() as selector:
+                found.append(selector)
+            case tuple() as children:
+                nodes += children
+            case node if is_dataclass(node):
+                nodes += [getattr(node, part.name) for part in fields(node)]
+    return found

@@ -7,6 +7,7 @@ from typing import Any
 
 import pandas as pd
 import panel as pn
+from bokeh.models import CustomJS
 from bokeh.models.widgets.tables import NumberFormatter, ScientificFormatter
 
 from orch_dashboard_panel.runs import style
@@ -16,6 +17,26 @@ from orch_jobs.listing import usual_metrics
 METRICS_SHOWN = 3
 HEADER_HEIGHT, ROW_HEIGHT, ROWS_SHOWN = 48, 30, 7
 TEXT_COLUMNS = ("job", "state", "started")
+REPORT_SELECTION = """clearTimeout(cb_obj.settling)
+cb_obj.settling = setTimeout(() => { source.tags = [...cb_obj.indices].map(row => source.data.job[row]) })"""
+
+
+class _Table(pn.widgets.Tabulator):
+    """A table that calls `on_settled` with the names of the selected jobs, once the browser's selection has settled.
+
+    Whenever a cell changes, the browser clears the selection and restores it at once. Panel's `selection` reports both
+    changes, and the first one looks like a click.
+    """
+
+    on_settled: Callable[[list[str]], None]
+
+    def _get_model(self, *args: Any, **options: Any) -> Any:
+        model: Any = super()._get_model(*args, **options)
+        source = model.source
+        source.tags = [*self.value["job"].iloc[self.selection]] if self.selection else []
+        source.selected.js_on_change("indices", CustomJS(args={"source": source}, code=REPORT_SELECTION))
+        source.on_change("tags", lambda attr, old, new: self.on_settled([*map(str, new)]))
+        return model
 
 
 class JobTable:
@@ -25,10 +46,9 @@ class JobTable:
         self._on_select, self._zone = on_select, zone
         self._jobs: Sequence[Job] = ()
         self._selected: Sequence[str] = ()
-        self._is_updating = False
         self._heading = style.text(align="center")
         self._filter = pn.widgets.TextInput(**style.widget(placeholder="Filter by name, state or argument", width=260))
-        self._table = pn.widgets.Tabulator(
+        self._table: Any = _Table(  # type: ignore[no-untyped-call]
             pd.DataFrame(),
             selectable="checkbox",
             disabled=True,
@@ -39,12 +59,13 @@ class JobTable:
             **style.widget(sizing_mode="stretch_width"),
         )
         self._filter.param.watch(lambda _: self.show(self._jobs, self._selected), "value_input")
-        self._table.param.watch(self._on_click, "selection")
+        self._table.on_settled = self._on_settled
         top = pn.Row(self._heading, self._filter, sizing_mode="stretch_width")
         self.card = pn.Column(top, self._table, **style.card())
 
     def show(self, jobs: Sequence[Job], selected: Sequence[str]) -> None:
         """Show the jobs that are selected or match the filter."""
+        has_new_selection = {*selected} != {*self._selected}
         self._jobs, self._selected = jobs, selected
         words = (self._filter.value_input or "").lower().split()
         shown = [job for job in jobs if job.name in selected or all(word in _searched(job) for word in words)]
@@ -52,23 +73,23 @@ class JobTable:
         self._heading.object = f"<h2>Jobs <small>{count}; select the ones to compare</small></h2>"
         metrics = usual_metrics(jobs, METRICS_SHOWN)
         frame, titles = _frame(shown, metrics, self._zone)
-        table, self._is_updating = self._table, True
-        try:
-            if titles != table.titles or [*frame["job"]] != [*table.value["job"]]:
-                height = HEADER_HEIGHT + (ROW_HEIGHT + 1) * min(max(len(shown), 1), ROWS_SHOWN)
+        table = self._table
+        rows = [row for row, job in enumerate(shown) if job.name in selected]
+        if titles != table.titles or [*frame["job"]] != [*table.value["job"]]:
+            height = HEADER_HEIGHT + (ROW_HEIGHT + 1) * min(max(len(shown), 1), ROWS_SHOWN)
+            with pn.io.hold():  # the browser must not see the new rows with the old selection
                 table.param.update(value=frame, titles=titles, height=height, **_formats([*frame.columns]))
-            elif (changed := frame.ne(table.value) & (frame.notna() | table.value.notna())).any(axis=None):
-                table.patch(frame.loc[changed.any(axis=1), changed.any(axis=0)])  # keeps the viewer's scroll position
-            rows = [row for row, job in enumerate(shown) if job.name in selected]
-            if rows != sorted(table.selection):
                 table.selection = rows
-        finally:
-            self._is_updating = False
+        elif (changed := frame.ne(table.value) & (frame.notna() | table.value.notna())).any(axis=None):
+            table.patch(frame.loc[changed.any(axis=1), changed.any(axis=0)])  # keeps the viewer's scroll position
+        if has_new_selection and rows != sorted(table.selection):
+            table.selection = rows
 
-    def _on_click(self, _: object) -> None:
-        if not self._is_updating:
-            names = [*self._table.value["job"].iloc[self._table.selection]]
-            self._on_select([*dict.fromkeys([*(name for name in self._selected if name in names), *names])])
+    def _on_settled(self, names: list[str]) -> None:
+        known = {job.name for job in self._jobs}
+        if known.issuperset(names) and {*names} != known.intersection(self._selected):
+            self._selected = [*dict.fromkeys([*(name for name in self._selected if name in names), *names])]
+            self._on_select([*self._selected])
 
 
 def _searched(job: Job) -> str:

@@ -6,6 +6,9 @@ from pathlib import PurePath
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared
 from orch_dashboard_panel.pages.content.markup import Html, bold, colored, el, join, link, remedy
 from orch_dashboard_panel.pages.content.units import DASH, format_duration, moment
+from orch_dashboard_panel.rules import level_of
+
+GRAVE = frozenset({"critical", "error"})
 
 
 def verdict(job: JobView) -> tuple[str, str]:
@@ -15,12 +18,12 @@ def verdict(job: JobView) -> tuple[str, str]:
         how = (job.status.get("end") or {}).get("how") or status  # "killed" is more specific than "failed"
         return how.capitalize(), {"failed": "bad", "finished": "ok"}.get(status, "info")
     firing = [alert for alert in _firing(job) if not alert["muted_by"]]
-    severities = {alert["severity"] for alert in firing}
+    severities = {level_of(alert["severity"]) for alert in firing}
     cases = (
         (any(alert["name"] == "SplitBrain" for alert in firing), "Split brain", "bad"),
         (job.status.get("received_s") or state == "unknown", "Progress unknown", "warn"),
         (state == "stalled", "Stalled", "bad"),
-        ("critical" in severities, "Degraded", "bad"),
+        (severities & GRAVE, "Degraded", "bad"),
         (job.status.get("problems") or "warning" in severities, "Needs attention", "warn"),
         (status == "unknown", "Waiting for the job", "dim"),
         (status == "running" and state == "advancing", "Healthy", "ok"),
@@ -39,7 +42,8 @@ def facts(job: JobView) -> Html:
         shown |= {"term": status.get("term"), "view": (status.get("view") or {}).get("number")}
     alerts = "0" if status["telemetry"] == "received" else DASH
     if firing:
-        alerts = colored(str(len(firing)), "bad" if any(one["severity"] == "critical" for one in firing) else "warn")
+        is_grave = any(level_of(alert["severity"]) in GRAVE for alert in firing)
+        alerts = colored(str(len(firing)), "bad" if is_grave else "warn")
     return el(
         "div.headline",
         el("span.pill", words, id="state", role="status", style=f"--hue:var(--{hue})"),
@@ -70,13 +74,20 @@ def _problems(job: JobView) -> Iterator[tuple[str, str, str]]:
         hue = "bad" if job.progress["state"] == "stalled" else "warn"
         if job.progress["state"] in ("stalled", "unknown"):
             yield job.progress["text"], "", hue
-        yield from ((one["text"], one["remedy"], hue) for one in status.get("problems") or ())
+        for problem in status.get("problems") or ():
+            text = problem["text"]
+            if job.progress["state"] == "advancing" and "training " not in text:
+                text = f"{text.rstrip('.')}. Training continues."
+            yield text, problem["remedy"], hue
     if status["telemetry"] == "off":
-        advice = "For step timings, resources, alerts and insights, add --dashboard when you start or resume a job."
-        yield f"This job was started without --dashboard. {rest}", advice, "dim"
+        advice = "For step timings, resources and alerts, run orch dashboard while a job trains, or add --dashboard."
+        yield f"No dashboard was open while this job ran. {rest}", advice, "dim"
     if status["telemetry"] == "missing" and status.get("step"):
-        advice = "Start or resume the job with --dashboard, and without OTEL_EXPORTER_OTLP_ENDPOINT."
-        yield f"No telemetry of this run has reached the dashboard. {rest}", advice, "dim"
+        advice = (
+            "Training does not depend on it. If none arrives within seconds, check that the job's hosts have the "
+            "plugin otlp and can reach this host; their agent.log has the reason."
+        )
+        yield f"No telemetry of this run has reached the dashboard. {rest}", "" if job.is_over else advice, "dim"
 
 
 def _firing(job: JobView) -> list[Json]:

@@ -12,6 +12,7 @@ from orch_dashboard_panel.job_client import FINAL
 from orch_dashboard_panel.series_buffers import Floats
 
 Request = tuple[Any, ...]  # see `page_data`
+Zoom = tuple[float, float] | None  # two Unix times
 Json = Mapping[str, Any]
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -65,14 +66,22 @@ class JobView:
         period_s: The length of the chosen period, or infinity for the whole job.
         choice: The rest of the page's address, such as "3" in ``#incidents/3``.
         zone: The time zone of the viewer's browser.
+        zoom: The Unix times between which the viewer has zoomed the time charts, or None.
     """
 
     def __init__(
-        self, results: Callable[[Request], Any], period_s: float, choice: str = "", zone: tzinfo = UTC
+        self,
+        results: Callable[[Request], Any],
+        period_s: float,
+        choice: str = "",
+        zone: tzinfo = UTC,
+        zoom: Zoom = None,
     ) -> None:
         self._results, self._period_s = results, period_s
         self.choice = choice
         self.zone = zone
+        self.zoom = zoom
+        self._end_s: float | None = None  # in the result of `zoomed`
         self._computed: dict[object, Any] = {}
 
     @functools.cached_property
@@ -102,8 +111,8 @@ class JobView:
 
     @property
     def now_s(self) -> float:
-        """The current Unix time, or the time at which the job ended."""
-        return float(self.status["now_s"])
+        """The current Unix time, or the time at which the job ended. In a zoomed chart, it is the chart's end."""
+        return self._end_s or float(self.status["now_s"])
 
     @property
     def now(self) -> datetime:
@@ -140,14 +149,14 @@ class JobView:
         """
         if self.is_large and name.startswith(SUMMARIZED):
             name = f"orch.summary.{name}"
-        return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch("series", name, self._period_s)]
+        return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch_for_period("series", name)]
 
     def query(self, promql: str) -> list[Line]:
         """Evaluate the PromQL query `promql`, and return one line per series.
 
         The lines are named after the shortest label that distinguishes all of the series.
         """
-        found = self.fetch("query", promql, self._period_s)
+        found = self.fetch_for_period("query", promql)
         keys = sorted({key for one in found for key in one[0]}, key=lambda key: (len(key.removeprefix("orch_")), key))
         kinds = {key: len({labels.get(key) for labels, _, _ in found}) for key in keys}
         keys = [key for key in keys if kinds[key] == len(found) > 1][:1] or [key for key in keys if kinds[key] > 1]
@@ -156,6 +165,11 @@ class JobView:
             return ", ".join(f"{key.removeprefix('orch_')} {labels.get(key, '–')}" for key in keys)
 
         return [Line(name(labels) or labels["__name__"] or "value", x, y, labels=labels) for labels, x, y in found]
+
+    def fetch_for_period(self, *request: Any) -> Any:
+        """Look up job data like :meth:`fetch`, with the chosen period as the last arguments of `request`."""
+        end = () if self._end_s is None else (self._end_s,)
+        return self.fetch(*request, self._period_s, *end)
 
     def fetch(self, *request: Any) -> Any:
         """Look up job data for a built-in card. Raises Missing if the dashboard reports an error.
@@ -182,6 +196,17 @@ def shared(function: F) -> F:
     return cast("F", cached)
 
 
+@shared
+def zoomed(job: JobView) -> JobView:
+    """Return the view for a time chart, whose period is the viewer's zoom if there is one."""
+    if job.zoom is None:
+        return job
+    start_s, end_s = job.zoom
+    view = JobView(job._results, end_s - start_s, job.choice, job.zone, job.zoom)
+    view._end_s = end_s
+    return view
+
+
 def current(job: JobView, metric: str) -> list[Line]:
     """Return the time series of `metric` that have received a sample in the last `FRESH_S` seconds."""
     return [line for line in job.metric(metric) if job.now_s - line.x[-1] < FRESH_S]
@@ -194,7 +219,7 @@ def no_telemetry_reason(job: JobView, otherwise: str, if_over: str = "No telemet
     an ended job, and `otherwise` for a running job.
     """
     return {
-        "off": "Not measured: the job was started without --dashboard.",
+        "off": "Not measured: no dashboard was open while the job ran.",
         "missing": "No telemetry of this run has reached the dashboard.",
     }.get(job.status["telemetry"], if_over if job.is_over else otherwise)
 

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from itertools import cycle
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ class Lines:
     from_zero: bool = False
     is_filled: bool = False
     is_time: bool = True
+    is_share: bool = False  # the y axis shows percent
 
     def bounds(self) -> tuple[float, float]:
         """Return the range of the y axis, with room for the labels of event markers."""
@@ -61,7 +63,8 @@ def over_time(
 
     `options` are passed to `Lines`. Raises Missing with the message `absent` if the chart would be empty.
     """
-    clipped = [line for one in lines if np.isfinite((line := _clipped(one, job.start_s)).y).any()]
+    end_s = np.inf if job.zoom is None else job.now_s
+    clipped = [line for one in lines if np.isfinite((line := _clipped(one, job.start_s, end_s)).y).any()]
     if not clipped:
         raise Missing(absent)
     shown = [replace(line, color=line.color or color) for line, color in zip(clipped, cycle(LINES))]
@@ -78,14 +81,15 @@ def thinned(line: Line) -> Line:
     return replace(line, x=line.x[kept], y=y[kept])
 
 
-def _clipped(line: Line, start_s: float) -> Line:
-    """Drop the samples before the time `start_s`, and insert NaN to break the line where data is missing.
+def _clipped(line: Line, start_s: float, end_s: float) -> Line:
+    """Keep the samples from `start_s` to `end_s`, and insert NaN to break the line where data is missing.
 
     Only an interval between samples that is much longer than the neighboring intervals breaks the line. Evenly spaced
     samples therefore stay connected, however far apart they are.
     """
     x, y = np.asarray(line.x, float), np.asarray(line.y, float)
-    x, y = x[x >= start_s], y[x >= start_s]
+    is_inside = (x >= start_s) & (x <= end_s)
+    x, y = x[is_inside], y[is_inside]
     if line.has_gaps and len(x) > 2:
         pauses = np.diff(x, prepend=x[0], append=x[-1])
         usual = np.maximum(pauses[:-2], pauses[2:])
@@ -100,13 +104,25 @@ def merged(series: Iterable[Line], naming: Naming) -> list[Line]:
 
     `naming` computes the name of a series from its labels.
     """
-    groups, found = defaultdict(list), []
+    groups = defaultdict(list)
     for line in series:
         groups[naming(line.labels)].append(line)
-    for label in sorted(groups, key=natural):
-        x, kept = np.unique(np.concatenate([line.x for line in groups[label]]), return_index=True)
-        found.append(Line(label, x, np.concatenate([line.y for line in groups[label]])[kept]))
-    return found
+    return [
+        reduce(_extended, groups[label], Line(label, np.empty(0), np.empty(0))) for label in sorted(groups, key=natural)
+    ]
+
+
+def _extended(line: Line, other: Line) -> Line:
+    """Add the samples of `other` where `line` has none.
+
+    Several agents on one machine report the same values at similar times. Together their samples would form clusters,
+    and the intervals between those would look like gaps.
+    """
+    usual_s = np.median(np.diff(other.x)) if len(other.x) > 1 else 0.0
+    intervals_s = np.diff(line.x, prepend=-np.inf, append=np.inf)
+    is_new = intervals_s[np.searchsorted(line.x, other.x)] > 2 * usual_s
+    x, kept = np.unique(np.concatenate([line.x, other.x[is_new]]), return_index=True)
+    return replace(line, x=x, y=np.concatenate([line.y, other.y[is_new]])[kept])
 
 
 def rate(counter: Line) -> Line:
@@ -204,7 +220,8 @@ def of_metric(job: JobView, metric: str, naming: Naming = process, factor: float
     else:
         shown = extremes(merged(map(rate, series) if metric.endswith(".io") else series, naming))
     absent = no_telemetry_reason(job, "No values have arrived in this period.")
-    return over_time(job, [replace(line, y=factor * line.y) for line in shown], absent, from_zero=True)
+    scaled = [replace(line, y=factor * line.y) for line in shown]
+    return over_time(job, scaled, absent, from_zero=True, is_share=metric.endswith(".utilization"))
 
 
 def _summary(series: Sequence[Line], highest: str | None) -> Sequence[Line]:

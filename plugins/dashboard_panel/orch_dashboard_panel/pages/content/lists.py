@@ -73,13 +73,15 @@ def insights(job: JobView) -> Html:
     for one in job.fetch("insights"):
         dismiss = el("span.end", action("Dismiss", f"insights/{quote(one['id'], safe='')}/dismiss"))
         top = el("div.top", tag(one["severity"], SEVERITY_HUES[one["severity"]]), bold(one["title"]), dismiss)
-        gain, advice = one["gain"] and el("p.gain", one["gain"]), el("p", "→ ", el("code", one["action"]))
+        gain, advice = (
+            one["gain"] and el("p.gain", one["gain"]),
+            el("p", "→ ", el("code", one["action"].replace("`", ""))),
+        )
         rows.append(el("div.row.insight", top, el("p", one["evidence"]), gain, advice))
     if not rows:
-        none = "No advice: nothing that was {} calls for a change."
-        raise Missing(
-            no_telemetry_reason(job, none.format("measured so far"), none.format("stored of the job's last minutes"))
-        )
+        if job.status.get("insights"):
+            raise Missing("All insights have been dismissed.")
+        raise Missing("Too few steps were measured." if job.is_over else "Measuring where the time of a step goes…")
     return join(*rows)
 
 

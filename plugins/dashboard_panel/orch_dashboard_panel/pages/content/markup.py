@@ -114,9 +114,11 @@ def figure(label: str, amount: str, note: str, *, warns: bool = False, spark: st
     return el(selector, el("label", label), bold(value), el("em", unit), el("p", note), spark)
 
 
-def action(label: str, path: str, method: str = "POST", **body: Any) -> Html:
+def action(label: str, path: str, method: str = "POST", question: str = "", **body: Any) -> Html:
     """Return an HTML button that sends a request with the JSON fields `body` to the REST API route `path`.
 
-    The browser sends the request directly, so the API checks the viewer's own token.
+    The browser sends the request directly, so the API checks the viewer's own token. It first asks the viewer the
+    `question`, if there is one.
     """
-    return el("button.small", label, data_action=json.dumps({"path": path, "method": method, "body": body}))
+    request = json.dumps({"path": path, "method": method, "body": body})
+    return el("button.small", label, data_action=request, data_question=question)

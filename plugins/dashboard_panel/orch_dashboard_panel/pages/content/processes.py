@@ -24,6 +24,7 @@ from orch_dashboard_panel.pages.content.markup import (
     dim,
     el,
     join,
+    link,
     number,
     row,
     table,
@@ -56,7 +57,8 @@ def workers(job: JobView) -> CaptionedHtml:
         cells += [f"{one['pass_ms']:.1f} ms" if one.get("pass_ms") else DASH]
         cells += [f"{(one.get('owned_bytes') or 0) / 1e6:.1f} MB"] * owns
         cells += [format_duration(ages.get(one["id"]))] * (not job.is_large)
-        rows.append(row(bold(one["id"]), _state(state), dim(one["host"]), *map(number, cells), dim(one.get("doing"))))
+        name = join(bold(one["id"]), bool(one.get("pid")) and link("a.replay", f"stacks/{one['id']}", "Stack"))
+        rows.append(row(name, _state(state), dim(one["host"]), *map(number, cells), dim(one.get("doing"))))
     note = f"of {_chosen_host(job)}; click another host to see its workers" if job.is_large else ""
     if job.status.get("stale"):
         age_s = job.status.get("age_s")

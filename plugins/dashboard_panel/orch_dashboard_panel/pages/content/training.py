@@ -49,7 +49,7 @@ def logged(job: JobView, name: str, by_step: bool) -> Lines:
     curve, live = job.curves.get(name), reported(job).get(name)
     x, y = (np.empty(0), np.empty(0)) if curve is None else (curve.time, curve.value)
     if by_step and curve is not None:
-        curve = curve[curve.time >= job.start_s]
+        curve = curve[(curve.time >= job.start_s) & (curve.time <= (job.now_s if job.zoom else np.inf))]
         if not np.isfinite((line := lines.thinned(Line(name, curve.step.astype(float), curve.value, VIOLET))).y).any():
             raise Missing("There are no finite values in this period.")
         legend = [(f"{name} {short(y[-1], 4)}", VIOLET)]

@@ -1,0 +1,90 @@
+"""The card that adds or changes an alert rule, with a preview on the job's data. #alerts/NAME opens a rule in it."""
+
+import re
+from typing import Final
+
+import panel as pn
+
+from orch_dashboard_panel.pages.browser_tab import BrowserTab
+from orch_dashboard_panel.pages.cards import controls
+from orch_dashboard_panel.pages.charts import LineCard
+from orch_dashboard_panel.pages.content.colors import GREY, RED
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, Line, Missing
+from orch_dashboard_panel.pages.content.lines import Lines, over_time
+from orch_dashboard_panel.pages.content.units import plural
+from orch_dashboard_panel.promql.parser import seconds
+from orch_dashboard_panel.rule_preview import Preview
+from orch_dashboard_panel.rules import DURATION, SEVERITIES
+from orch_dashboard_panel.runs.style import widget
+
+HINT: Final = 'Type a condition such as loss > 5 or {"eval/accuracy"} < 0.9 to see when it would have fired.'
+ADD, CHANGE = "Add rule", "Save changes"
+#: The browser sends the rule itself, so that the REST API checks the viewer's token.
+SAVE: Final = """const text = input => (input.value_input ?? "").trim()
+const body = { name: text(name), expr: text(expr), for: text(duration), summary: text(summary) }
+body.severity = severity.value
+dispatchEvent(new CustomEvent("orch-request", { detail: { path: "alerts/rules", body } }))"""
+
+
+class RuleEditor(LineCard):
+    def __init__(self, tab: BrowserTab) -> None:
+        self._tab = tab
+        self._name = _input("Name", "LossHigh", 150)
+        self._condition = _input("Condition", "loss > 5", 340)
+        self._duration = _input("For at least", "0s", 90)
+        self._summary = _input("Message", "The loss is {{ $value }}", 280)
+        self._severity = pn.widgets.Select(
+            label="Severity", options=[*SEVERITIES], value="warning", **widget(width=110)
+        )
+        self._save = pn.widgets.Button(label=ADD, **widget(align="end"))
+        inputs = [self._name, self._condition, self._duration, self._summary]
+        named = dict(zip(("name", "expr", "duration", "summary"), inputs, strict=True))
+        self._save.js_on_click({**named, "severity": self._severity}, SAVE)
+        self._opened = ""
+        form = controls(*inputs, self._severity, self._save)
+        super().__init__("Add a rule", self._preview, width=12, height=170, controls=[form], key="rule_editor")
+
+    def _preview(self, job: JobView) -> Lines:
+        added = job.fetch("rules")["added"]
+        if job.choice != self._opened and job.choice in added:
+            self._open(added[job.choice])
+            self._tab.navigate("alerts/-")  # so that the same link works again
+        self._opened = job.choice
+        self._save.label = CHANGE if _text(self._name) in added else ADD
+        condition = _text(self._condition)
+        duration = _text(self._duration) or "0s"
+        if not condition:
+            raise Missing(HINT)
+        if not re.fullmatch(DURATION, duration):
+            raise Missing("Give the time in a form such as 30s or 5m.")
+        return _chart(job, job.fetch_for_period("rule_preview", condition, seconds(duration)))
+
+    def _open(self, rule: Json) -> None:
+        self._severity.value = rule["labels"]["severity"]
+        for field, text in (
+            (self._name, rule["alert"]),
+            (self._condition, rule["expr"]),
+            (self._duration, rule["for"]),
+            (self._summary, rule["annotations"]["summary"]),
+        ):
+            field.param.update(value=text, value_input=text)
+
+
+def _chart(job: JobView, preview: Preview) -> Lines:
+    if preview.warning:
+        raise Missing(preview.warning)
+    if preview.alerts:
+        verdict = f"{plural(preview.alerts, 'alert')} in this period, of which {preview.alerts_now} would be firing now"
+    else:
+        verdict = "no alert in this period"
+    lines = [Line(label, x, y, GREY if label == "threshold" else "") for label, x, y in preview.compared]
+    lines += [Line(label, x, y, RED, width=3) for label, x, y in preview.firing]
+    return over_time(job, lines, f"Preview: {verdict}.", note=f"preview: {verdict}")
+
+
+def _input(label: str, placeholder: str, width: int) -> pn.widgets.TextInput:
+    return pn.widgets.TextInput(label=label, placeholder=placeholder, **widget(width=width))
+
+
+def _text(field: pn.widgets.TextInput) -> str:
+    return (field.value_input or "").strip()

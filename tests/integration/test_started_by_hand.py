@@ -1,0 +1,215 @@
+"""Tests of a job that is started with `orch coordinator`, `orch worker` and `orch dashboard`, without any address."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium
+from orch_core.contracts.errors import Unreachable
+from orch_runtime.agent import folder
+from orch_runtime.rpc import client
+from orch_testing.live import members, plain_weights
+from tests.support.dashboard_client import DashboardClient
+from tests.support.several_hosts import SeveralHosts
+
+SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
+GUIDE = (Path(__file__).parents[2] / "docs/guide/monitoring.md").read_text()
+LENGTH = {"EPOCHS": "80"}
+
+pytestmark = pytest.mark.live
+
+
+def names(status):
+    return [worker["id"] for worker in members(status)]
+
+
+class Terminals(SeveralHosts):
+    """Several terminals in one folder."""
+
+    def type(self, terminal, *command):
+        self.start(terminal, *command, home=".orch")
+
+    def run(self, *command):
+        """Run a command to its end, and return its exit code and output."""
+        (self.folder / "once.out").unlink(missing_ok=True)
+        self.type("once", *command)
+        return self.end("once"), self.output("once")
+
+    def await_members(self, count, besides=""):
+        """Wait until the job trains with `count` workers, of which none is `besides`, and return its status."""
+        [path] = self.folder.glob(".orch/*@c0")
+
+        def look():
+            job = folder.read_description(path)
+            with suppress(Unreachable):
+                status = client.inspect([job.coordinators[0].address], job.token, job.tls_token)
+                if len(members(status)) == count and besides not in names(status) and status["step"]:
+                    return status
+            return None
+
+        return self.until(f"{count} members", look)
+
+    def finish(self, *terminals):
+        """Let the script end, and return the summary after checking its weights."""
+        (self.folder / "gate").touch()
+        assert [self.end(terminal) for terminal in terminals] == [0] * len(terminals), self.outputs()
+        weights = plain_weights(SMALL, shards=3, **LENGTH)
+        assert weights[:8] in self.output(terminals[-1])
+        summary = json.loads(self.run("status", "--json")[1])["summary"]
+        assert summary["weights_sha256"] == weights
+        return summary
+
+
+@pytest.fixture
+def terminals(tmp_path):
+    env = {**LENGTH, "GATE": str(tmp_path / "gate"), "PAUSE": "0.3", "CRAWL_AT": "200"}
+    with Terminals(tmp_path, SMALL, env) as opened:
+        yield opened
+
+
+def coordinator(workers, *options):
+    return "coordinator", "--workers", str(workers), "--seed", "7", "--shards", "3", *options, str(SMALL)
+
+
+@pytest.mark.proves("orch worker", "orch coordinator")
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+def test_three_commands_train_and_show_a_job_whose_workers_come_and_go(terminals):
+    terminals.type("a", "worker")
+    terminals.wait_until_told("a", "waiting for `orch coordinator")
+    terminals.type("coordinator", *coordinator(3))
+    terminals.wait_until_told("coordinator", "waiting for 3 workers: run `orch worker`")
+    terminals.wait_until_told("a", "waiting for 2 more workers")
+    terminals.type("b", "worker")
+    terminals.type("c", "worker")
+    terminals.type("dashboard", "dashboard", "--port", "0")
+    terminals.await_members(3)
+    dashboard = DashboardClient(lambda: terminals.output("dashboard"))
+    dashboard.request("alerts/rules", {"name": "LossHigh", "expr": "loss > 0.001"})
+
+    def changes_of_the_alert():
+        history = dashboard.request("alerts/history")["history"]
+        return [one["state"] for one in history if one["name"] == "LossHigh"]
+
+    terminals.until("the alert", changes_of_the_alert)
+
+    terminals.running["a"].kill()  # it has w0, which has reported the loss so far
+    terminals.end("a")
+    terminals.until("the death on the page", lambda: "w0.1 is dead" in json.dumps(dashboard.request("events")))
+    terminals.type("d", "worker")
+    assert terminals.await_members(3, besides="w0.1")["wanted"] == 3
+    use_the_pages(dashboard)
+    assert_the_guides_examples_work(dashboard)
+    assert changes_of_the_alert() == ["firing"]
+
+    terminals.type("e", "worker")
+    terminals.wait_until_told("e", "the job grows to 4 workers, as with `orch scale 4`: each batch keeps its 3 shards")
+    terminals.await_members(4)
+    terminals.running["b"].send_signal(signal.SIGINT)
+    terminals.end("b")
+    assert terminals.finish("coordinator", "c", "d", "e")["lost_steps"] == 0
+
+
+def use_the_pages(dashboard):
+    with chromium() as browser:
+        tab = Tab(browser.new_page(viewport={"width": 1500, "height": 3000}), dashboard.link)
+        tab.open()
+        for page in ("overview", "cluster", "incidents", "resources"):
+            tab.show(page)
+            for chart in {*CHARTS[page]} - {"evaluated"}:  # the script does not evaluate
+                tab.is_drawn(chart)
+            empty = tab.page.locator(f"#page-{page} p.missing:visible")
+            expect(empty.filter(has_not_text=re.compile("evaluat|accelerator"))).to_have_count(0)
+        tab.show("cluster")
+        tab.page.get_by_role("link", name="Stack", exact=True).first.click()
+        expect(tab.page.locator("#page-stacks pre b", has_text="small.py").first).to_be_visible()
+        add_change_and_remove_a_rule(tab)
+        tab.close()
+
+
+def add_change_and_remove_a_rule(tab):
+    tab.show("alerts")
+    page = tab.page
+    condition = page.get_by_placeholder("loss > 5")
+    page.get_by_placeholder("LossHigh").fill("Typed")
+    condition.fill("samples > 1")
+    expect(page.get_by_text("of which 1 would be firing now")).to_be_visible()
+    page.get_by_role("button", name="Add rule").click()
+    rule = page.locator("#rules tr", has_text="Typed")
+    expect(rule).to_contain_text("firing")
+    condition.fill("")
+    rule.get_by_role("button", name="Change").click()
+    expect(condition).to_have_value("samples > 1")
+    condition.fill("sampels > 1")
+    page.get_by_role("button", name="Save changes").click()
+    expect(rule).to_contain_text("unknown name")
+    page.on("dialog", lambda dialog: dialog.accept())
+    rule.get_by_role("button", name="Remove").click()
+    expect(rule).to_have_count(0)
+
+
+def assert_the_guides_examples_work(dashboard):
+    [program] = re.findall(r"```python\n(.*?)```", GUIDE, re.S)
+    program = program.replace("localhost:8080", urlsplit(dashboard.address).netloc)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
+    assert re.fullmatch(r"newest loss: [\d.]+\nlowest loss: [\d.]+\nstep: \d+\n", done.stdout), done.stderr
+    conditions = re.findall(r"^\| `(.+ > .+?)` \|", GUIDE, re.M)
+    for number, condition in enumerate(conditions):
+        dashboard.request("alerts/rules", {"name": f"Guide{number}", "expr": condition})
+    assert len(conditions) == 4
+    for condition in conditions:
+        if "eval/" not in condition:  # the script does not evaluate
+            assert dashboard.wait_for(condition.replace(" > ", " > bool "))
+
+
+def test_a_job_continues_after_a_stop_and_after_the_loss_of_all_its_commands(terminals):
+    terminals.type("first", *coordinator(1))
+    terminals.type("a", "worker")
+    terminals.wait_until_told("first", "1 of 1 worker")
+    terminals.await_members(1)
+    assert terminals.run("stop")[0] == 0
+    terminals.type("second", "resume")
+    terminals.wait_until_told("second", "waiting for 1 worker")
+    terminals.type("b", "worker")
+    terminals.await_members(1, besides="w0.1")
+    terminals.wait_until_told("b", "continues from a checkpoint")
+
+    for terminal in ("second", "b"):  # in this order, so that nobody sees the worker die
+        terminals.running[terminal].kill()
+        terminals.end(terminal)
+    terminals.type("third", "resume")
+    terminals.type("c", "worker")
+    terminals.finish("third", "c")
+
+
+def test_each_extra_worker_adds_one_slot_even_after_a_restart_of_the_coordinator(terminals):
+    command = coordinator(1, "--max-workers", "2")
+    terminals.type("first", *command)
+    terminals.type("a", "worker")
+    terminals.wait_until_told("first", "1 of 1 worker")
+    terminals.running["first"].kill()
+    terminals.end("first")
+    terminals.type("second", *command)
+    for terminal in "bc":
+        terminals.type(terminal, "worker")
+    for words in ("the job grows to 2 workers", "the job cannot grow"):
+        terminals.until(words, lambda words=words: words in terminals.output("b") + terminals.output("c"))
+    assert "w0.1" in names(terminals.await_members(2))
+    terminals.finish("second", "b", "c", "a")
+
+
+def test_commands_ask_for_the_job_if_several_are_running(terminals):
+    for job in ("one", "two"):
+        terminals.type(job, *coordinator(1, "--job", job))
+        terminals.wait_until_told(job, "waiting for 1 worker")
+    for command in ("worker", "dashboard"):
+        code, output = terminals.run(command)
+        assert code == 2
+        assert "with --job two or one" in output
