@@ -205,6 +205,22 @@ def test_each_extra_worker_adds_one_slot_even_after_a_restart_of_the_coordinator
     terminals.finish("second", "b", "c", "a")
 
 
+def test_the_end_is_run_again_if_the_last_command_dies_after_training(terminals, tmp_path):
+    script = tmp_path / "slow_end.py"
+    script.write_text(SMALL.read_text() + 'if os.environ["ORCH_WORKER"] == "w0.1":\n    threading.Event().wait()\n')
+    (tmp_path / "gate").touch()
+    terminals.type("coordinator", *coordinator(1)[:-1], str(script))
+    terminals.type("a", "worker")
+    terminals.until(
+        "the end of training",
+        lambda: any("training ended" in path.read_text() for path in tmp_path.glob(".orch/*/events.jsonl")),
+    )
+    terminals.running["a"].kill()
+    terminals.end("a")
+    terminals.type("b", "worker")
+    terminals.finish("coordinator", "b")
+
+
 def test_commands_ask_for_the_job_if_several_are_running(terminals):
     for job in ("one", "two"):
         terminals.type(job, *coordinator(1, "--job", job))

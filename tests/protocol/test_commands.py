@@ -153,10 +153,15 @@ def test_the_last_member_with_the_state_cannot_leave(replaced):
 
 @pytest.mark.parametrize("name", ["scale", "drain", "evict"])
 def test_after_the_end_it_is_too_late(name):
-    cluster_state = job("w0.1", "w1.1")
-    finished = Finished(3, "d", "w", {}, Training(1, 3, 1))
-    for over in (replace(cluster_state, finished=finished), replace(cluster_state, status=JobStatus.STOPPED)):
-        assert f"too late to {name}" in refused(over, name, workers="1", worker="w1.1")
+    over = replace(job("w0.1", "w1.1"), status=JobStatus.STOPPED)
+    assert f"too late to {name}" in refused(over, name, workers="1", worker="w1.1")
+
+
+def test_while_the_scripts_finish_after_training_a_worker_can_only_be_declared_dead():
+    trained = replace(job("w0.1", "w1.1"), finished=Finished(3, "d", "w", {}, Training(1, 3, 1)))
+    assert "too late to scale" in refused(trained, "scale", workers="1")
+    assert "too late to drain" in refused(trained, "drain", worker="w1.1")
+    assert asked(trained, "evict", worker="w1.1").dead == ("w1.1",)
 
 
 def test_while_the_job_ends_only_the_dead_are_buried():

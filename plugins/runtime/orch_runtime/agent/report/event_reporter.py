@@ -101,7 +101,8 @@ class EventReporter:
             return self._always or (placement is not None and placement.agent == self._agent)
         if self._agent is None:
             return True
-        members = cluster_state.living_members
+        view = cluster_state.view
+        members = () if view is None else cluster_state.living_members or view.workers
         slot = slot_and_incarnation(members[0])[0] if members else MAIN
         assignment = cluster_state.assignment_of.get(slot)
         return assignment is not None and assignment.agent == self._agent

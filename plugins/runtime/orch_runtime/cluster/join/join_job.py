@@ -141,7 +141,7 @@ def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | 
         results = ResultSender(job, claimed.path, wanted.name, _print) if is_launched else None
         if results is not None:
             stack.callback(results.finish)
-        local = None if local_coordinator is None else LocalJob(local_coordinator)
+        local = None if local_coordinator is None else LocalJob(local_coordinator, _print)
 
         def make_agent(own: folder.JobFolder, job: JobFile, display: JobDisplay, part: Part) -> JoinedAgent:
             made = JoinedAgent(own, job, display, part, duties, is_launched=is_launched, results=results)

@@ -16,6 +16,8 @@ from orch_runtime.protocol.leader.views import START_PATIENCE_S
 from orch_runtime.rpc import client
 
 RETRY_S = 0.3
+LONG_TURN_S = 5.0
+WAITING_FOR_TURN = "waiting until another `orch worker` has joined; if you have suspended that one, continue or end it"
 
 
 class LocalJob:
@@ -25,12 +27,17 @@ class LocalJob:
     get the slot that another one has just added. The constructor waits for this command's turn.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, announce: Callable[[str], None]) -> None:
         self._path = path
         self._job = folder.read_description(path)
         self._addresses = [replica.address for replica in self._job.coordinators]
         self._turn = ExitStack()
-        self._turn.enter_context(folder.collecting(path))
+        notice = threading.Timer(LONG_TURN_S, announce, [WAITING_FOR_TURN])
+        notice.start()
+        try:
+            self._turn.enter_context(folder.collecting(path))
+        finally:
+            notice.cancel()
 
     def end_turn(self) -> None:
         self._turn.close()
@@ -82,7 +89,7 @@ class SpareAgent:
             )
         if own.workers or not own.room or state.is_ending or snapshot.stopping:
             self._finish()
-        elif progress.unhosted:
+        elif progress.unhosted or state.is_trying_update:
             return
         elif self._local is None:
             self._finish()

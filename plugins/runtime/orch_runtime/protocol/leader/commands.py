@@ -34,7 +34,8 @@ def carry_out(cluster_state: ClusterState, name: str, args: Mapping[str, str]) -
 
     Returns None if nothing needs to change. Raises ConfigurationError if the command is invalid or too late.
     """
-    if cluster_state.finished is not None or cluster_state.status.final:
+    evicts_worker = name == "evict" and bool(args.get("worker"))  # a worker may also die in the code after its loops
+    if cluster_state.status.final or (cluster_state.finished is not None and not evicts_worker):
         raise ConfigurationError(f"training is over: it is too late to {name}")
     if cluster_state.stop and name != "evict":
         raise ConfigurationError(f"the job ends after this step: it is too late to {name}")
