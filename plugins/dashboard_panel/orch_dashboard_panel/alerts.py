@@ -32,7 +32,7 @@ from orch_dashboard_panel.rules import (
     level_of,
     matcher,
 )
-from orch_dashboard_panel.store import Series, Store
+from orch_dashboard_panel.store import Store
 
 ALERTS_LIMIT = 1000  # per rule
 SILENCES_LIMIT = 1000
@@ -209,20 +209,18 @@ class Alerts:
             yield Transition(now_s, alert, State.RESOLVED)
 
     def _awaits_logged_value(self, rule: AlertRule, now_s: float) -> bool:
-        """Return whether a rule reads a logged value that has not been reported lately, as while training pauses.
+        """Return whether a rule reads logged values of which none was reported lately, as while training pauses.
 
         Only a new value can resolve its alert. Otherwise a long recovery would resolve the alert and raise it again.
         """
-
-        def is_outdated(series: Series, range_s: float) -> bool:
-            return series.is_logged and now_s - series.ring.newest_s >= (range_s or series.stale_after_s)
-
         with self._store.lock:
-            for selector in selectors_in(rule.expression):
-                found = select(self._store, selector.matchers)
-                if found and all(is_outdated(series, selector.range_s) for series in found):
-                    return True
-        return False
+            are_outdated = [
+                now_s - series.ring.newest_s >= (selector.range_s or series.stale_after_s)
+                for selector in selectors_in(rule.expression)
+                for series in select(self._store, selector.matchers)
+                if series.is_logged
+            ]
+        return bool(are_outdated) and all(are_outdated)
 
     # ---- across a restart
 

@@ -147,7 +147,8 @@ class Ring:
         self._flush()
         columns = self._columns(tier)
         if len(columns) and rows[TIME, 0] <= columns.all[TIME, -1]:
-            columns.insert(rows[:, ~np.isin(rows[TIME], columns.all[TIME])])
+            known = columns.between(rows[TIME, 0], rows[TIME, -1])[TIME]
+            columns.insert(rows[:, ~np.isin(rows[TIME], known)])
         else:
             columns.append(rows)
         if rows[TIME, -1] > self.newest_s:

@@ -60,6 +60,10 @@ def rules(api):
     ("query", "value"),
     [
         ("lr", 0.1),
+        ("lr > 0 and orch_step_number > 10", 0.1),
+        ("orch_step_number and on(orch_worker) orch_train_loss_ratio > 5", 12),
+        ("(lr unless orch_step_number) or (lr and orch_step_number > 20) or vector(3)", 3),
+        ("lr * orch_step_number", 1.2),
         ('{"eval/loss"} > loss', 7.5),
         ("orch_step_number", 12),  # the metric wins the clash
         ('orch_train_loss_ratio{orch_worker="w1"}', 6.123456),  # as in rules for earlier releases
@@ -75,7 +79,7 @@ def test_only_a_new_value_resolves_an_alert(api, board):
         found = board.alerts.evaluate(NOW + after_s)
         return [(one.state.value, one.alert.summary) for one in found if one.alert.name == "High"]
 
-    add_rule(api)
+    add_rule(api, expr="loss > 5 or lr > 5")  # the rate is never logged again
     assert changes(1) == [("firing", "The value is 6.123")]
     assert changes(3600) == []
     log(board, logged_metrics.LOSS, 8, NOW + 3610, orch_worker="w1")

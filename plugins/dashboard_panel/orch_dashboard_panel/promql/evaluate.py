@@ -30,6 +30,7 @@ from orch_dashboard_panel.promql.syntax import (
     Selector,
     Text,
     kind_of,
+    selectors_in,
 )
 from orch_dashboard_panel.series_buffers import LAST, Floats
 from orch_dashboard_panel.store import Series, Store
@@ -242,15 +243,34 @@ class _Evaluation:
     def _binary(self, node: Binary) -> Result:
         left, right = self.visit(node.left), self.visit(node.right)
         if isinstance(left, list) and isinstance(right, list):
-            if node.operator in SET_OPERATORS:
-                return _set_operation(node, left, right)
-            return _match_vectors(node, left, right)
+            return self._combine(node, left, right)
         if isinstance(left, list):
             assert not isinstance(right, list)
             return [_apply_operator(node, row, row.values, right, row.values) for row in left]
         if isinstance(right, list):
             return [_apply_operator(node, row, left, row.values, row.values) for row in right]
         return _compute(node.operator, left, right)
+
+    def _combine(self, node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
+        """Apply an operator to two vectors. A logged value holds for the whole job, so it matches any labels."""
+        if node.operator in SET_OPERATORS:
+            if node.operator != "or" and (self._is_logged(node.left, left) or self._is_logged(node.right, right)):
+                right = [copy for row in right for copy in _with_labels_of(row, left)]
+            return _set_operation(node, left, right)
+        if matched := _match_vectors(node, left, right):
+            return matched
+        if self._is_logged(node.left, left):
+            return _match_vectors(node, _with_labels_of(left[0], right), right)
+        if self._is_logged(node.right, right):
+            return _match_vectors(node, left, _with_labels_of(right[0], left))
+        return []
+
+    def _is_logged(self, expression: Expression, rows: Sequence[Row]) -> bool:
+        """Return whether `rows`, the result of `expression`, is one series that comes only from logged values."""
+        if len(rows) != 1:
+            return False
+        sources = [series for one in selectors_in(expression) for series in select(self._store, one.matchers)]
+        return bool(sources) and all(series.is_logged for series in sources)
 
     # ---- aggregations
 
@@ -282,6 +302,10 @@ def passes(series: Series, matcher: Matcher) -> bool:
     if matcher.label == "__name__":
         return matcher.accepts(series.prometheus) or matcher.accepts(series.name)
     return matcher.accepts(next((value for key, value in series.labels if key == matcher.label), ""))
+
+
+def _with_labels_of(row: Row, others: Sequence[Row]) -> list[Row]:
+    return [Row(other.labels, row.values, row.present, row.name) for other in others]
 
 
 def _bound_of(row: Row) -> float | None:
