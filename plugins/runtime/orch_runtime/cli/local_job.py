@@ -7,7 +7,6 @@ which only its user can read, and the other commands take them from there.
 import contextlib
 import os
 import secrets
-import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from orch_core.contracts.address import joined, split
+from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import CoordinatorAddress, JobFile
@@ -122,7 +121,9 @@ def _coordinator_folders(root: Path) -> list[tuple[Path, JobFile]]:
 
 def _is_listening(job: JobFile) -> bool:
     """Return whether a coordinator accepts connections. Until then, its description may be that of an earlier run."""
+    from orch_core.network import links
+
     for coordinator in job.coordinators:
-        with contextlib.suppress(OSError), socket.create_connection(split(coordinator.address), timeout=1.0):
+        with contextlib.suppress(OSError, ConfigurationError), links.dial_blocking(coordinator.address, 1.0):
             return True
     return False
