@@ -10,6 +10,7 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ from orch_core.dataplane import Comm, GradientSync
 from orch_testing.checkpoint import MemoryStore
 from orch_testing.live import run_plain
 from orch_testing.sync import Cluster, SyncSuite, random_gradients
+from orch_testing.templates import sync as sync_template
 
 TREE = Path(__file__).parents[1]
 PUBLIC_NAMES = runpy.run_path(str(TREE / "docs/site/public_names.py"))
@@ -104,6 +106,19 @@ def test_the_examples_of_run_train(tmp_path: Path) -> None:
 def test_the_example_strategies_follow_the_rules_and_survive_a_death(documented: Any, name: str) -> None:
     suite = SyncSuite()
     suite.make = run_example(documented, GradientSync=GradientSync)[name]
+    suite.test_reduce_keeps_the_rules()
+    suite.test_a_death_in_the_step_gives_the_same_bits_unless_shard_state_was_lost()
+
+
+def test_the_readmes_strategy_works_in_the_generated_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    [pasted] = re.findall(r"^class Clipped.*?(?=^```)", (TREE / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    strategy = ModuleType("orch_sync_NAME.strategy")
+    exec(sync_template.STRATEGY.partition("class CLASS")[0] + pasted, vars(strategy))
+    monkeypatch.setitem(sys.modules, strategy.__name__, strategy)
+    hooks: dict[str, Any] = {}
+    exec(sync_template.PLUGIN.replace("CLASS", "Clipped"), hooks)
+    suite = SyncSuite()
+    suite.make = lambda: hooks["orch_make_sync"]({one.name: one.default for one in hooks["orch_add_options"]()})
     suite.test_reduce_keeps_the_rules()
     suite.test_a_death_in_the_step_gives_the_same_bits_unless_shard_state_was_lost()
 

@@ -14,6 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, RandomSampler, SequentialSampler, TensorDataset, WeightedRandomSampler
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_runtime.worker.loops import epoch_loop
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import (
     BATCH,
@@ -372,19 +373,27 @@ def test_a_step_without_a_backward_pass_before_it_is_refused(alone, way):
                     loss.backward()
 
 
-def test_a_forgotten_dataloader_is_reported_after_one_epoch_and_refused_after_two(alone, capsys):
-    run = alone(shards=2)
+def train_after_own_epochs(run, own_epochs):
     model, optimizer, _ = made()
     run.prepare(model, optimizer)
-    reported = []
-    with pytest.raises(LoopError, match="epoch 1 has trained without orch"):
-        for _ in run.epochs(30):
-            reported.append("run.loader" in capsys.readouterr().err)
-            for x, y in torch.utils.data.DataLoader(data(), batch_size=BATCH):
-                optimizer.zero_grad()
-                F.mse_loss(model(x), y).backward()
-                optimizer.step()
-    assert reported == [False, True]
+    for epoch in run.epochs(4):
+        for x, y in (DataLoader if epoch < own_epochs else run.loader)(data(), batch_size=BATCH):
+            optimizer.zero_grad()
+            F.mse_loss(model(x), y).backward()
+            optimizer.step()
+
+
+def test_a_forgotten_dataloader_is_refused_after_the_first_epoch(alone, monkeypatch):
+    monkeypatch.setattr(epoch_loop, "may_mention", lambda pattern: pattern.search("loader = data.DataLoader(rows)"))
+    with pytest.raises(LoopError, match="epoch 0 has trained without orch"):
+        train_after_own_epochs(alone(shards=1), 4)
+
+
+def test_a_warm_up_with_a_dataloader_gets_one_warning(alone, capsys):
+    run = alone(shards=1)
+    train_after_own_epochs(run, 3)
+    assert run.step > 0
+    assert capsys.readouterr().err.count("has trained without orch") == 1
 
 
 def test_an_evaluation_that_keeps_gradients_is_answered_with_no_grad(alone):

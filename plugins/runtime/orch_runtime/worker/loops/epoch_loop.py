@@ -6,14 +6,18 @@ irregular (see :mod:`orch_runtime.worker.loops.batch_loop`), the joiner waits fo
 the state before that code, too.
 """
 
+import re
 import sys
 from collections.abc import Iterator
 
+from orch_runtime.worker.loadable_code import has_library_for_orch, may_mention
 from orch_runtime.worker.loops.batch_loop import BatchLoop
 from orch_runtime.worker.seeds import epoch_seed, seed_all
 from orch_runtime.worker.sharded import sharding_checks
 from orch_runtime.worker.view.control_bridge import Ended
 
+#: What code must contain to get batches from orch, by itself or through a framework.
+GETS_BATCHES = re.compile(r"""[."'](loader|batches)\b|accelerat|trainer|lightning|orch_adapters""", re.IGNORECASE)
 USE_LOADER = "inside run.epochs(), loop over run.loader(dataset, batch_size=...) in place of a DataLoader"
 
 
@@ -81,16 +85,17 @@ class Epochs:
     def _check_for_own_loader(self) -> None:
         """Report an epoch that has stepped an optimizer, although orch has never provided a batch.
 
-        One such epoch may be a deliberate warm-up, so only a second one ends the job.
+        It may be a deliberate warm-up. So the job fails now only if none of the user's code could ask for a batch,
+        in which case it would fail after its last epoch anyway.
         """
         steps = self._steps
-        if steps.history.training is not None or self._position.loader is not None or not steps.gradients.stepped:
+        has_batches = steps.history.training is not None or self._position.loader is not None
+        if has_batches or self._has_trained_alone or not steps.gradients.stepped:
             return
-        steps.gradients.stepped = False
-        problem = f"epoch {self._position.epoch} has trained without orch, so every worker has computed all of it"
-        if self._has_trained_alone:
-            raise self._guard.wrong(f"{problem}: {USE_LOADER}; a warm-up without orch belongs before run.epochs()")
         self._has_trained_alone = True
+        problem = f"epoch {self._position.epoch} has trained without orch, so every worker has computed all of it"
+        if not (may_mention(GETS_BATCHES) or has_library_for_orch()):
+            raise self._guard.wrong(f"{problem}: {USE_LOADER}")
         print(f"orch: {problem}: {USE_LOADER}", file=sys.stderr, flush=True)
 
     def _leave_early(self) -> None:
