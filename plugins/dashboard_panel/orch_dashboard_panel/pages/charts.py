@@ -166,7 +166,7 @@ class LineCard(_ChartCard):
             self._layer("area", lambda: [models.VArea(y1=0, y2="y", fill_color=GREEN, fill_alpha=0.16)], x=x, y=y)
         self._layer(
             "data", lambda: [models.MultiLine(line_color="color", line_width="width", line_alpha="alpha")],
-            "@label", "$data_y{0.0%}" if chart.is_share else "$data_y{0,0.[0000]}",
+            "@label", "$snap_y{0.0%}" if chart.is_share else "$snap_y{0,0.[0000]}",
             xs=[self._x(line.x) for line in shown], ys=[line.y for line in shown],
             **{field: [getattr(line, field) for line in shown] for field in ("label", "color", "width", "alpha")},
         )  # fmt: skip
