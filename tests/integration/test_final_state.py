@@ -91,7 +91,8 @@ def test_a_resume_from_the_copy_gives_the_undisturbed_weights_or_says_that_it_do
 
 def test_a_store_that_returns_in_time_leaves_no_copy(tmp_path):
     with job_in(tmp_path, "--grace", "600") as job:
-        wait_until(lambda: any(tmp_path.glob("**/unsent/*/*/manifest.json")), "the copy", timeout_s=HANG_S)
+        unsent = job.home / job.name / "unsent"  # a search of the store would fail when that turns into a file
+        wait_until(lambda: any(unsent.glob("*/*/manifest.json")), "the copy", timeout_s=HANG_S)
         repair(tmp_path)
         summary = job.finish().summary
     assert summary["warnings"] == []
