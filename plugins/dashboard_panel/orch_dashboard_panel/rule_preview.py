@@ -1,4 +1,4 @@
-"""What an alert rule would have done on the job's recorded data."""
+"""The preview of an alert rule, which evaluates it on the job's recorded data."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

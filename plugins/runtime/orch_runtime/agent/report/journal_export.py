@@ -33,7 +33,7 @@ class SharedJournal:
 
 @dataclass(slots=True, eq=False)
 class _Journal:
-    """One export's position in a worker's journal, and its instruments for that worker."""
+    """A reader of one worker's journal for one exporter, with its position and instruments."""
 
     shared: SharedJournal
     reader: Reader

@@ -1,4 +1,4 @@
-"""What an agent that was started by hand does when all of the job's worker slots are taken."""
+"""The handling of an agent that joins a job without a free worker slot: it waits, or enlarges the job."""
 
 import math
 import threading

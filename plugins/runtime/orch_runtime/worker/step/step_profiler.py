@@ -17,7 +17,7 @@ LEAST_INTERVALS = 3
 
 
 class Conditions(NamedTuple):
-    """What the profiler needs to know about its worker at the end of an interval."""
+    """A worker's setup and checkpoint times at the end of a profiled interval."""
 
     setup: object  # the members and the shard count; steps with different ones cannot be averaged
     checkpoints_s: float  # the total time for which checkpoints have paused the script
