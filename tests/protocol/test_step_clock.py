@@ -1,5 +1,7 @@
 """Tests of the measurement of when training has last made a step."""
 
+import pytest
+
 from orch_runtime.protocol.step_clock import StepClock
 
 
@@ -16,6 +18,14 @@ def test_a_pause_does_not_distort_the_estimate_of_the_normal_step_time():
     for at in range(100):
         clock.sample({"w0.1": min(at // 2, 3) + (at == 99)}, at)
     assert (clock.usual_s, clock.step_at(5), clock.step_at(50)) == (2, 2, 3)
+
+
+@pytest.mark.parametrize("step_s", [0.01, 0.35, 0.7, 1.2])
+def test_the_normal_step_time_is_not_rounded_to_the_time_between_two_reports(step_s):
+    clock = StepClock()
+    for report in range(60):
+        clock.sample({"w0.1": int(report / 2 / step_s)}, report / 2)
+    assert clock.usual_s == pytest.approx(step_s, rel=0.1)
 
 
 def test_steps_first_seen_after_a_long_gap_in_observation_do_not_update_the_time_of_the_latest_step():

@@ -3,10 +3,25 @@
 import statistics
 from collections import deque
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 SAMPLES_KEPT = 256
-DURATIONS_KEPT = 7
+INTERVALS_KEPT = 7
+#: Steps that seem this many times as slow as the median include a pause. Sampling alone can double a step's duration.
+PAUSE_FACTOR = 2.5
 PATIENCE_S = 6.0  # beyond a usual step. Reports take a few seconds, and no status may be wrong for more than 10
+
+
+@dataclass(frozen=True, slots=True)
+class _Interval:
+    """The time between two samples that have shown new steps, and the number of those steps."""
+
+    seconds: float
+    steps: int
+
+    @property
+    def step_s(self) -> float:
+        return self.seconds / self.steps
 
 
 class StepClock:
@@ -30,12 +45,19 @@ class StepClock:
         self._counts: Mapping[str, int] = {}
         self._sampled_at = 0.0
         self._changes: deque[tuple[float, int]] = deque(maxlen=SAMPLES_KEPT)
-        self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
+        self._intervals: deque[_Interval] = deque(maxlen=INTERVALS_KEPT)
 
     @property
     def usual_s(self) -> float | None:
-        """The median duration of recent steps in seconds, or None until three steps have been observed."""
-        return statistics.median_low(self._durations) if len(self._durations) > 1 else None
+        """The mean duration of recent steps without pauses, in seconds, or None until three steps have been observed.
+
+        A median would be a multiple or a fraction of the time between two samples, whatever the steps really take.
+        """
+        if len(self._intervals) < 2:
+            return None
+        longest_s = PAUSE_FACTOR * statistics.median_low(interval.step_s for interval in self._intervals)
+        usual = [interval for interval in self._intervals if interval.step_s <= longest_s]
+        return sum(interval.seconds for interval in usual) / sum(interval.steps for interval in usual)
 
     def sample(self, counts: Mapping[str, int], wall: float) -> bool:
         """Record the workers' step counts, and return whether training has advanced since the last sample."""
@@ -51,7 +73,8 @@ class StepClock:
         if new_steps <= 0 or not any(before.get(worker, step) < count == step for worker, count in counts.items()):
             return False
         if self.stepped_at is not None:
-            self._durations.append((earliest - self.stepped_at) / new_steps)
+            seconds = max(0.0, earliest - self.stepped_at)  # the wall clock may have been set back
+            self._intervals.append(_Interval(seconds, new_steps))
         self.stepped_at = earliest
         return True
 
