@@ -469,6 +469,21 @@ def test_an_idle_leader_still_sends_heartbeats() -> None:
     asyncio.run(scenario())
 
 
+def test_a_heartbeat_that_is_almost_due_is_sent_together_with_a_workers_progress() -> None:
+    async def scenario() -> None:
+        async with on(Stage(rule=lambda *_: NextClusterState(None))) as stage:
+            await elected(stage)
+            await await_until(lambda: stage.board.progress is not None)
+            stage.board.show = show = Mock(wraps=stage.board.show)
+            for sequence in (1, 2):
+                stage.now += 0.22
+                stage.leader.post(worker_status("w0.1", sequence))
+                await await_until(lambda sequence=sequence: show.call_count == sequence)
+            assert [call.kwargs["to_workers"] for call in show.call_args_list] == [False, True]
+
+    asyncio.run(scenario())
+
+
 def test_during_normal_training_the_leader_sends_progress_to_hosts_only_at_the_heartbeat_interval() -> None:
     async def scenario() -> None:
         async with on(Stage(rule=keep_running)) as stage:

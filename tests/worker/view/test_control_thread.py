@@ -16,6 +16,8 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.dataplane.wire.tcp_framing import Kind
 from orch_runtime.messages.status import AgentStatus, ProcessReport, ProcessState
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.protocol.worker import report_pace
 from orch_runtime.protocol.worker.member import EVICTED
 from orch_runtime.protocol.worker.stepper_tasks import EnterView, Open, ReceiveState, SendState
 from orch_runtime.worker.settings import WorkerSettings
@@ -328,17 +330,38 @@ def test_steps_without_communication_are_polled_less_often_except_for_a_heartbea
     bridge = ControlBridge(2)
     control = ControlThread(WorkerSettings(JobSpec(name="job"), WorkerId("w0.1")), bridge, lambda code, why: None)
     control._stream, control._status, control._group = Mock(), Mock(), Mock()
-    assert control._wait_s() == control_thread.POLL_S
+    assert control._wait_s() == report_pace.POLL_S
     bridge.tell(is_local=True)
     control._send_status_if_due(0.0)
-    assert control._wait_s() == control_thread.PROGRESS_S
-    clock.monotonic = lambda: control_thread.HEARTBEAT_S - 0.125
+    assert control._wait_s() == report_pace.QUIET_POLL_S
+    clock.monotonic = lambda: HEARTBEAT_S - 0.125
     assert control._wait_s() == 0.125
     control._clock.view = Mock()
-    assert control._wait_s() == control_thread.POLL_S
+    assert control._wait_s() == report_pace.POLL_S
     control._clock.view = None
     control._begin_shutdown()
-    assert control._wait_s() == control_thread.POLL_S
+    assert control._wait_s() == report_pace.POLL_S
+
+
+def test_the_control_thread_polls_less_often_once_its_view_has_settled_and_until_that_view_ends(monkeypatch):
+    monkeypatch.setattr(control_thread, "time", clock := SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(control_thread, "journal", Mock())
+    settings = WorkerSettings(JobSpec(name="job"), WorkerId("w0.1"))
+    control = ControlThread(settings, Mock(read=ControlBridge(2).read), lambda code, why: None)
+    control._stream, control._status, control._peers = Mock(), Mock(), Mock()
+    plan = SimpleNamespace(view=SimpleNamespace(number=1, members=["w0.1"]), step=0)
+
+    def wait_s_at(now):
+        clock.monotonic = lambda: now
+        control._send_status_if_due(now)
+        return control._wait_s()
+
+    control._open_group(plan)
+    assert wait_s_at(1.0) == report_pace.POLL_S
+    assert wait_s_at(100.0) == report_pace.QUIET_POLL_S
+    control._close_group()
+    control._open_group(plan)
+    assert wait_s_at(101.0) == report_pace.POLL_S
 
 
 def test_the_reported_speed_is_steps_divided_by_elapsed_time():

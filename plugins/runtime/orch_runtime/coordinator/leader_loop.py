@@ -413,10 +413,11 @@ class _LeaderLoop:
         now = self._clock()
         state = self._state
         interval_s = LARGE_JOB_HEARTBEAT_S if state.is_large else HEARTBEAT_INTERVAL_S
-        to_workers = now - self._published_to_workers_at >= interval_s
-        is_wanted = (self._news or to_workers) and not state.is_large
+        heartbeat_in_s = self._published_to_workers_at + interval_s - now
+        is_wanted = (self._news or heartbeat_in_s <= 0) and not state.is_large
         if now - self._published_at < (PROGRESS_S if is_wanted else HEARTBEAT_INTERVAL_S):
             return
+        to_workers = heartbeat_in_s <= PROGRESS_S  # a little early, rather than in a publication of its own
         # Each message makes an agent interrupt a worker, for which all other workers then wait.
         trains = state.status is JobStatus.RUNNING and state.finished is None
         to_hosts = to_workers or state.is_large or not trains or state.revision != self._published_revision

@@ -142,7 +142,9 @@ class LeaderState:
     def process_statuses(
         self, unheard: Collection[CoordinatorId] = (), refused: Collection[CoordinatorId] = ()
     ) -> bool:
-        """Advance the leader's clock, process the queued status messages, and return whether any of them was new.
+        """Advance the leader's clock, and process the queued status messages.
+
+        Return whether they may have changed the progress that users see. An agent's mere heartbeat does not.
 
         `unheard` lists the coordinators that do not answer, and `refused` those that have lost their Raft log.
         """
@@ -161,8 +163,8 @@ class LeaderState:
                     self.workers[status.worker] = worker
                     has_new_status = True
             elif (agent := hear(self.agents.get(status.agent), status, now)) is not None:
+                has_new_status |= self.is_news(status)
                 self.agents[status.agent] = agent
-                has_new_status = True
         self.observed = Observed(self.workers, self.agents, self._leading_since, frozenset(unheard), frozenset(refused))
         return has_new_status
 

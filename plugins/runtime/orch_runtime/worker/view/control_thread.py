@@ -35,7 +35,6 @@ from orch_runtime.local.crash_note import write_view
 from orch_runtime.local.own_code import is_orch_file
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.messages.status import Progress, WorkerStatus
-from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker import leaderless
 from orch_runtime.protocol.worker.catch_up import Joiner
@@ -65,6 +64,7 @@ from orch_runtime.protocol.worker.member_events import (
     Tick,
 )
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets
+from orch_runtime.protocol.worker.report_pace import ReportPace
 from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_runtime.protocol.worker.stall_clock import Stall, StallClock, WorkerStall
 from orch_runtime.protocol.worker.status_report import phase_of, status_of
@@ -90,8 +90,6 @@ from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
 from orch_runtime.worker.view.state_receiver import StateReceiver
 
-POLL_S = 0.05  # how often the script's progress is polled
-PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
 NO_SOURCE_TIMEOUT_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy
 OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
 FAILED = "this worker's control thread has failed, which is a bug in orch: see the worker's log"
@@ -135,10 +133,7 @@ class ControlThread:
         self._sequence = 0
         self._announced = False
         self._status_due = True
-        self._sent_at = float("-inf")
-        self._sent_urgent_fields: object = None
-        self._sent_progress: object = None
-        self._is_accumulating = False  # during gradient accumulation, this thread polls and reports less often
+        self._pace = ReportPace(setting.spec.step_timeout_s)
         self._leave_due: float | None = None
         self._exit_timers = ExitTimers(setting.spec.grace_s)
         self._leaderless = Leaderless(is_patient=setting.spec.cluster is None and not setting.on_one_host)
@@ -269,12 +264,11 @@ class ControlThread:
         recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads, worker=job.worker)
 
     def _wait_s(self) -> float:
-        is_undisturbed = self._group is not None and self._clock.view is None and self._exit_timers.sigterm_at is None
-        due = [POLL_S]
-        if self._is_accumulating and is_undisturbed:
-            due = [PROGRESS_S, self._sent_at + HEARTBEAT_S - time.monotonic()]
+        now = time.monotonic()
+        is_disturbed = self._group is None or self._clock.view is not None or self._exit_timers.sigterm_at is not None
+        due = [self._pace.wait_s(now, is_disturbed=is_disturbed)]
         if self._member.deadline is not None:
-            due.append(self._member.deadline - time.monotonic())
+            due.append(self._member.deadline - now)
         return max(0.0, min(due))
 
     def _poll(self) -> None:
@@ -495,6 +489,7 @@ class ControlThread:
         """
         self._peers.drop(self._member.drops_below)
         self._group = None
+        self._pace.view_closed()
         journal.STEPS.enter_view(0, 0)
         if self._receiver is not None:
             self._receiver.stop()
@@ -503,6 +498,7 @@ class ControlThread:
     def _open_group(self, plan: Plan) -> None:
         group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
         self._group = (plan, group)
+        self._pace.view_opened(time.monotonic())
         telemetry_sampling.record_job_size(len(plan.view.members))
         journal.STEPS.enter_view(plan.view.number, len(plan.view.members))
         logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
@@ -695,25 +691,17 @@ class ControlThread:
             warnings,
             final_values,
             delays_exit,
+            script_status.astray,
+            reading.settled,
         )
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, script_status.means, script_status.evaluated)
         is_large = self._view is not None and len(self._view.members) > LARGE_JOB
-        # Sending a status interrupts the script, and after a local step all members wait for the interrupted one. So
-        # statuses are sent less often then, unless a short step timeout needs recent ones.
-        self._is_accumulating = (
-            script_status.is_local and not 0 < (self._setting.spec.step_timeout_s or 0) < 4 * HEARTBEAT_S
-        )
-        is_costly = is_large or self._is_accumulating
-        patience_s = PROGRESS_S if progress != self._sent_progress and not is_costly else HEARTBEAT_S
-        if self._stream is None or not (
-            self._status_due or urgent_fields != self._sent_urgent_fields or now - self._sent_at >= patience_s
-        ):
+        self._pace.observe(now, is_local=script_status.is_local, is_large=is_large)
+        if self._stream is None or not (self._status_due or self._pace.is_due(now, urgent_fields, progress)):
             return
         self._status_due = False
-        self._sent_at = now
-        self._sent_urgent_fields = urgent_fields
-        self._sent_progress = progress
+        self._pace.sent(now, urgent_fields, progress)
         self._sequence += 1
         self._stream.send(self._status(reading))
 
