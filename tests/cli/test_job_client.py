@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.agent import folder as folders
 from orch_runtime.rpc import client
 
@@ -62,3 +62,13 @@ def test_orch_scale_fails_without_sending_a_command_if_the_job_has_ended(sent, o
     assert code == 2
     assert "not running" in err
     assert sent == []
+
+
+@pytest.mark.parametrize("argv", [["stop"], ["scale", "3"]])
+def test_a_command_does_not_blame_the_leader_if_the_job_ends_before_the_command_arrives(sent, orch, monkeypatch, argv):
+    def end_job(*_, **__):
+        monkeypatch.setattr(folders, "is_living", lambda path: False)
+        raise Unreachable("no leader could be found")
+
+    monkeypatch.setattr(client, "command", end_job)
+    assert orch(*argv) == (2, "", "orch: job job has just ended: `orch status` shows how\n")

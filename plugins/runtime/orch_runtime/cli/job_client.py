@@ -45,7 +45,7 @@ def running(job: str | None) -> Path:
     if job is None:
         folder.refuse_several([folder.job_of(path) for path in folder.living(folder.home())])
     path = folder.find(folder.home(), job)
-    if not folder.is_living(path) and not folder.is_unfinished(path):
+    if _has_ended(path):
         raise ConfigurationError(f"job {path.name} is not running")
     if job_host.other(path) is not None:
         inspect(path)  # a container with its own host name may still reach it
@@ -67,6 +67,8 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     try:
         client.command(addresses, described.token, name, args, tls_token=described.tls_token)
     except Unreachable as error:
+        if _has_ended(path):
+            raise ConfigurationError(f"job {path.name} has just ended: `orch status` shows how") from error
         if folder.is_unattended(submit_folder := folder.submitting_folder(path)):
             attach_command = resume_command.attaching(folder.read_description(submit_folder))
             raise Unreachable(
@@ -150,6 +152,10 @@ def coordinators(path: Path) -> list[str]:
     The IDs cannot always be read from disk, because a remote agent stores only the coordinators' addresses.
     """
     return [row["id"] for row in inspect(path).get("coordinators", ())]
+
+
+def _has_ended(path: Path) -> bool:
+    return not folder.is_living(path) and not folder.is_unfinished(path)
 
 
 def _command_words() -> str:
