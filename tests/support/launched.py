@@ -144,7 +144,8 @@ class Launched:
         def look() -> Status | None:
             if (status := self.status()) and truth(status):
                 return status
-            assert not (status and status.get("summary") and status["started_at"] > self._launched_at), self.output()
+            has_ended = status and status.get("summary") and status["started_at"] > self._launched_at
+            assert not has_ended, f"{self.output()}\nsummary: {status['summary']}"  # the output may lag behind
             return None
 
         return wait_until(
