@@ -81,7 +81,9 @@ BENCHMARKS = (
         "--batch 96 --only orch orch-loader mlp-4k mlp-1m mlp-25m --pairs 10",
         "--batch 96 --only orch mlp-1m --pairs 5",
     ),
-    Benchmark("threads", "throughput.py", "--threads 2 --batch 960 --only mlp-1m --pairs 24 --starts 3 --profile 10", None),
+    Benchmark(
+        "threads", "throughput.py", "--threads 2 --batch 960 --only mlp-1m --pairs 24 --starts 3 --profile 10", None
+    ),
     Benchmark("real-models", "throughput.py", f"--only {REAL} --pairs 16", None),
     Benchmark("checks", "throughput.py", "--batch 96 --only orch-loader mlp-1m llama-lora --pairs 2 --seconds 4", None),
     Benchmark("lora-profile", "throughput.py", "--only llama-lora --pairs 32 --profile 30", None),
