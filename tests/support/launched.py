@@ -144,8 +144,9 @@ class Launched:
         def look() -> Status | None:
             if (status := self.status()) and truth(status):
                 return status
-            has_ended = status and status.get("summary") and status["started_at"] > self._launched_at
-            assert not has_ended, f"{self.output()}\nsummary: {status['summary']}"  # the output may lag behind
+            if status and status["started_at"] > self._launched_at:
+                summary = status.get("summary")
+                assert not summary, f"{self.output()}\nsummary: {summary}"  # the output may lag behind
             return None
 
         return wait_until(
