@@ -64,7 +64,6 @@ from orch_runtime.protocol.worker.member_events import (
     Tick,
 )
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets
-from orch_runtime.protocol.worker.report_pace import ReportPace
 from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_runtime.protocol.worker.stall_clock import Stall, StallClock, WorkerStall
 from orch_runtime.protocol.worker.status_report import phase_of, status_of
@@ -88,6 +87,7 @@ from orch_runtime.worker.view.control_bridge import ControlBridge, Lost, Reading
 from orch_runtime.worker.view.device_watch import DeviceWatch
 from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
+from orch_runtime.worker.view.report_pace import ReportPace
 from orch_runtime.worker.view.state_receiver import StateReceiver
 
 NO_SOURCE_TIMEOUT_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_runtime.protocol.worker.report_pace import POLL_S, QUIET_POLL_S, SETTLED_S, ReportPace
+from orch_runtime.worker.view.report_pace import POLL_S, QUIET_POLL_S, SETTLED_S, ReportPace
 
 QUARTERS = [0.0, 0.25, 0.5, 0.75, 1.0]
 HEARTBEATS = [0.0, 0.5, 1.0]
