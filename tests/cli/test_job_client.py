@@ -71,4 +71,4 @@ def test_a_command_does_not_blame_the_leader_if_the_job_ends_before_the_command_
         raise Unreachable("no leader could be found")
 
     monkeypatch.setattr(client, "command", end_job)
-    assert orch(*argv) == (2, "", "orch: job job has just ended: `orch status` shows how\n")
+    assert orch(*argv) == (2, "", "orch: job job no longer runs on this host: see `orch status`\n")
