@@ -342,7 +342,7 @@ def test_steps_without_communication_are_polled_less_often_except_for_a_heartbea
     assert control._wait_s() == report_pace.POLL_S
 
 
-def test_the_control_thread_polls_less_often_once_its_view_has_settled_and_until_that_view_ends(monkeypatch):
+def test_the_control_thread_polls_less_often_once_its_view_is_stable_and_until_that_view_ends(monkeypatch):
     monkeypatch.setattr(control_thread, "time", clock := SimpleNamespace(monotonic=lambda: 0.0))
     monkeypatch.setattr(control_thread, "journal", Mock())
     settings = WorkerSettings(JobSpec(name="job"), WorkerId("w0.1"))

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_runtime.worker.view.report_pace import POLL_S, QUIET_POLL_S, SETTLED_S, ReportPace
+from orch_runtime.worker.view.report_pace import POLL_S, QUIET_POLL_S, STABLE_S, ReportPace
 
 QUARTERS = [0.0, 0.25, 0.5, 0.75, 1.0]
 HEARTBEATS = [0.0, 0.5, 1.0]
@@ -28,20 +28,20 @@ def opened(step_timeout_s=None):
     return pace
 
 
-def test_progress_is_reported_often_in_a_new_view_and_only_with_heartbeats_in_a_settled_one():
+def test_progress_is_reported_often_in_a_new_view_and_only_with_heartbeats_in_a_stable_one():
     pace = opened()
     assert reports(pace, 0.0) == QUARTERS
-    assert reports(pace, SETTLED_S) == HEARTBEATS
+    assert reports(pace, STABLE_S) == HEARTBEATS
 
 
-def test_a_view_change_brings_frequent_reports_back_until_the_new_view_has_settled():
+def test_a_view_change_brings_frequent_reports_back_until_the_new_view_is_stable():
     pace = opened()
     assert reports(pace, 100.0) == HEARTBEATS
     pace.view_closed()
     assert reports(pace, 200.0) == QUARTERS
     pace.view_opened(300.0)
     assert reports(pace, 300.0) == QUARTERS
-    assert reports(pace, 300.0 + SETTLED_S) == HEARTBEATS
+    assert reports(pace, 300.0 + STABLE_S) == HEARTBEATS
 
 
 @pytest.mark.parametrize("reason", ["is_local", "is_large"])
@@ -50,12 +50,12 @@ def test_steps_without_an_exchange_and_large_jobs_are_reported_with_heartbeats_f
 
 
 def test_a_quiet_worker_reports_an_urgent_change_at_its_next_check():
-    assert reports(opened(), SETTLED_S, urgent_at=0.25) == [0.0, 0.25, 0.75]
+    assert reports(opened(), STABLE_S, urgent_at=0.25) == [0.0, 0.25, 0.75]
 
 
 @pytest.mark.parametrize(("step_timeout_s", "expected"), [(0.4, QUARTERS), (2.0, QUARTERS), (600.0, HEARTBEATS)])
 def test_reports_stay_frequent_if_their_age_could_make_a_slow_step_look_like_a_hang(step_timeout_s, expected):
-    assert reports(opened(step_timeout_s), SETTLED_S, is_local=True) == expected
+    assert reports(opened(step_timeout_s), STABLE_S, is_local=True) == expected
 
 
 def test_a_quiet_worker_checks_less_often_but_in_time_for_its_heartbeat():
