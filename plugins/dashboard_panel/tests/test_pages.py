@@ -74,7 +74,7 @@ def get_json(address: str, path: str) -> Any:
 @needs_chromium
 def test_every_chart_of_every_page_is_drawn_and_fits(open_page: Callable[..., Tab]) -> None:
     tab = open_page(width=1920)
-    for width in (1920, 1280):  # a change of width redraws everything
+    for width in (1920, 1280, 400):  # a change of width redraws everything
         for name, charts in CHARTS.items():
             tab.show(name)
             tab.fits(width)
