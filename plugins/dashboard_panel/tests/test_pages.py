@@ -125,7 +125,7 @@ def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[.
 def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     tab.page.get_by_role("button", name="Freeze page").click()  # the table is drawn anew with each event
-    expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
+    expect(tab.page.get_by_role("button", name="Unfreeze page")).to_be_visible()
     row = tab.page.locator("#page-overview .events tr.replays", has_text="orch.died").last
     expect(row).to_be_visible()
     died = row.locator("td").nth(2).inner_text().split()[0]

@@ -83,8 +83,9 @@ def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_
     with Launched(hosts["a"], tmp_path) as job:
         job.start(*typed)
         job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
-        for metric in ("orch.train.loss", "orch.step.number", "orch.pass.duration", "process.memory.usage"):
+        for metric in ("orch.step.number", "orch.pass.duration", "process.memory.usage"):
             until_both_tell(job, hosts["a"], metric)
+        job.until(lambda: told(hosts["a"], newest_page(job), "orch.train.loss"))  # one series for the whole job
 
         dashboard = json.loads((tmp_path / ".orch" / JOB / "dashboard.json").read_text())["pid"]
         for number in (signal.SIGSTOP, signal.SIGKILL):
@@ -125,9 +126,13 @@ def kill_both(job: Launched) -> None:
     job.until(lambda: not is_living(job.folder / ".orch" / JOB))
 
 
+def newest_page(job: Launched) -> str:
+    return re.findall(r"dashboard: (http[^?\s]+)", job.output())[-1]
+
+
 def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float = -1.0) -> None:
     """Wait until the newest dashboard on `host` has a value of `metric` above `more_than` for both workers."""
-    page = re.findall(r"dashboard: (http[^?\s]+)", job.output())[-1]
+    page = newest_page(job)
     deadline = time.monotonic() + HANG_S
     found: dict[str, float] = {}
     while not {"w0.1", "w1.1"} <= {worker for worker, value in found.items() if value > more_than}:
