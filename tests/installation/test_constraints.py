@@ -1,4 +1,4 @@
-"""The pinned versions can be installed wherever orch can."""
+"""Tests of the dependencies' versions: they have lower bounds, and the pins can be installed wherever orch can."""
 
 import re
 import subprocess
@@ -18,6 +18,15 @@ def test_every_installed_package_declares_support_for_python_3_11_0():
     """Debian 12 has 3.11.2. With a pin that needs a later one, pip searches for a solution without end."""
     needs = {one.name: one.metadata.get("Requires-Python") or "" for one in distributions()}
     assert {name: versions for name, versions in needs.items() if "3.11.0" not in SpecifierSet(versions)} == {}
+
+
+def test_every_dependency_has_a_lower_bound():
+    """Otherwise pip may keep a version that is too old, and `make compat-oldest-dependencies` cannot run."""
+    projects = [TREE / "pyproject.toml", *TREE.glob("plugins/*/pyproject.toml")]
+    command = [sys.executable, TREE / ".ci" / "oldest.py", *projects]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "torch==2.4" in done.stdout.split()
 
 
 @pytest.mark.thorough
