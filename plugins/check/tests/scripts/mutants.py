@@ -23,7 +23,7 @@ def own_checkpoint():
         from orch_runtime.worker.resume import loaded_options, lr_schedules
 
         switch_off(OwnCheckpoints, "note_read")
-        loaded_options.end()
+        loaded_options.end(are_from_own_checkpoint=False)
         fast_forward = lr_schedules._fast_forward
 
         def as_if_unstepped(schedulers, remaining):
