@@ -31,8 +31,9 @@ def alone(folder, *args, stop_at=0, code=0):
 
 
 def warnings_besides_idle_workers(ended):
-    """Return a job's warnings, except for the one that every loop with `next()` gets."""
-    return [text for text in ended.summary["warnings"] if "the data loader is not read by a `for` loop" not in text]
+    """Return a job's warnings, except for the one that every loop with `next()` or `zip()` gets."""
+    expected = ("the data loader is not read by a `for` loop", "the samples of the data loader come through zip()")
+    return [text for text in ended.summary["warnings"] if not any(reason in text for reason in expected)]
 
 
 # Epochs that are left early cannot be resumed in the middle.
