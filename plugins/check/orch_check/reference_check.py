@@ -12,10 +12,9 @@ from orch_check.report import NOT_CHECKED, Error
 from orch_check.run_errors import job_error, reference_error
 from orch_check.sandboxed_run import Outcome
 from orch_check.stages import Stage, Status
-from orch_check.trace_files import ADAPTIVE_RATE, MAIN, PLAIN, Trace
+from orch_check.trace_files import ADAPTIVE_RATE, MAIN, OF_ONE_RANK, PLAIN, Trace
 
 WEIGHT_SCALES = (1.001, 0.999, 1.002)  # several, because a repeated run may meet a tie of its own
-RANK_VALUE = "(accelerator.log)"  # the source of values that cover rank 0 under torchrun, and all ranks on orch
 TIE = (
     "a small jump of the gradients in step {step}, because both runs agree from initial weights times {scale}: "
     "rounding has probably tipped a ReLU or a maximum"
@@ -93,18 +92,21 @@ def _compare_values(rehearsal: Rehearsal, steps: int) -> compare.Comparison | Er
     is_precise = tolerance == compare.TOLERANCE and not rehearsal.options.lossy
     if is_precise and (step := compare.step_of_tie(comparison)):
         comparison = _without_tie(rehearsal, step, steps) or comparison
-    if reference.ranks > 1 and (names := [name for name in rehearsal.report.compared if name.endswith(RANK_VALUE)]):
-        note = f"{', '.join(names)}, which may cover rank 0 under torchrun and all ranks on orch"
+    if names := [name for name in rehearsal.report.compared if _covers_one_rank(name, reference)]:
+        note = f"{', '.join(names)}, which may cover rank 0 under {rehearsal.report.reference} and all ranks on orch"
         comparison.not_compared.append(note)
     return comparison
 
 
 def _shared_values(reference: Trace) -> Trace:
     """Return a reference run without the logged values that have another meaning on orch."""
-    if reference.ranks == 1:
-        return reference
-    steps = [step.with_logged(lambda name: not name.endswith(RANK_VALUE)) for step in reference.steps]
+    steps = [step.with_logged(lambda name: not _covers_one_rank(name, reference)) for step in reference.steps]
     return replace(reference, steps=steps)
+
+
+def _covers_one_rank(name: str, reference: Trace) -> bool:
+    """Return whether a logged value may cover only rank 0 in the `reference` run, although it covers all on orch."""
+    return reference.ranks > 1 and (name.endswith("(accelerator.log)") or OF_ONE_RANK.format(name) in reference.facts)
 
 
 def _without_tie(rehearsal: Rehearsal, step: int, steps: int) -> compare.Comparison | None:

@@ -27,6 +27,7 @@ ACCELERATED = "accelerated"  # parameters are on an accelerator, whose kernels m
 FRAMEWORK = "framework"  # the script does not call `orch.init()`
 ADAPTIVE_RATE = "adaptive rate"  # a scheduler sets the learning rate by a metric
 ENDED_EARLY = "ended early"  # the probe has asked the loop to end
+OF_ONE_RANK = "of one rank: {}"  # Lightning has not reduced the validation result with this name across the ranks
 HELD_AT_END = "held at end"  # the probe has kept the code after training from running
 
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that

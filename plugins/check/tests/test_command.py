@@ -201,11 +201,16 @@ def test_a_long_training_reaches_its_end_if_the_framework_can_end_it(check, fram
 
 @pytest.mark.live
 @pytest.mark.thorough
-@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
-def test_per_worker_batches_agree_with_torchrun(check, framework):
+@pytest.mark.parametrize(
+    ("framework", "of_one_rank"),
+    [("trainer", []), ("lightning", ["validation (self.log)"]), ("accelerate", ["loss (accelerator.log)"])],
+    ids=["trainer", "lightning", "accelerate"],
+)
+def test_per_worker_batches_agree_with_torchrun(check, framework, of_one_rank):
     report = check("--per-worker-batches", SCRIPTS / "frameworks.py", framework)
     assert (*result(report), report["reference"], report["steps"]) == (0, [], "torchrun", 24)
     assert {stage["status"] for stage in report["stages"].values()} == {"verified"}
+    assert [note.partition(", which")[0] for note in report["not_compared"] if "rank 0" in note] == of_one_rank
 
 
 @pytest.mark.live
