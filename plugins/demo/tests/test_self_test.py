@@ -171,7 +171,8 @@ def test_devices_that_cannot_form_their_collective_fail(doctor):
 def test_a_part_that_hangs_is_reported_with_its_stacks_and_without_secrets(doctor, without, monkeypatch):
     monkeypatch.setenv("HF_TOKEN", "hf_0123456789")
     without("transformers")
-    code, out, _ = doctor("--train", "--json", "--only=loop", "--only=lora", "--part-timeout=30", simulate(1, HANGS))
+    limit = "--part-timeout=75"  # the run under plain Python comes first, and takes 25 s on a slow machine
+    code, out, _ = doctor("--train", "--json", "--only=loop", "--only=lora", limit, simulate(1, HANGS))
     assert (code, outcomes_in(out)) == (1, {"loop": "hung", "lora": "skipped"}), out
     for text in (out, Path("orch-doctor.md").read_text()):
         assert "wait_for_the_driver" in text
