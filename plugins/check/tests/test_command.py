@@ -48,6 +48,10 @@ def result(report):
     return report["exit_code"], [finding["kind"] for finding in report["findings"]]
 
 
+def values_of_one_rank(report):
+    return [note.partition(", which")[0] for note in report["not_compared"] if "rank 0" in note]
+
+
 @pytest.mark.live
 @pytest.mark.parametrize(
     ("variant", "expected"), [("tie", (0, [])), pytest.param("always", (1, ["shards"]), marks=pytest.mark.thorough)]
@@ -210,7 +214,16 @@ def test_per_worker_batches_agree_with_torchrun(check, framework, of_one_rank):
     report = check("--per-worker-batches", SCRIPTS / "frameworks.py", framework)
     assert (*result(report), report["reference"], report["steps"]) == (0, [], "torchrun", 24)
     assert {stage["status"] for stage in report["stages"].values()} == {"verified"}
-    assert [note.partition(", which")[0] for note in report["not_compared"] if "rank 0" in note] == of_one_rank
+    assert values_of_one_rank(report) == of_one_rank
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+def test_of_the_validation_results_of_several_lightning_devices_only_the_reduced_ones_are_compared(check):
+    report = check(SCRIPTS / "frameworks.py", "lightning", "devices")
+    assert (*result(report), report["reference"], report["steps"]) == (0, [], "plain Python", 24)
+    assert values_of_one_rank(report) == ["validation (self.log)"]
+    assert "reduced (self.log)" in report["compared"]
 
 
 @pytest.mark.live

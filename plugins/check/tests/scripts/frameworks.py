@@ -1,7 +1,7 @@
 """A script without orch and without a seed, for the framework that the first argument names.
 
 "long" trains for too long to run whole, "timed" names the output folder by the time, and an absolute path names a
-file that the script's last line creates.
+file that the script's last line creates. With "devices", Lightning starts two processes itself.
 """
 
 import sys
@@ -83,7 +83,9 @@ def with_lightning():
             return loss
 
         def validation_step(self, batch):
-            self.log("validation", self.net(**batch)["loss"])
+            loss = self.net(**batch)["loss"]
+            self.log("validation", loss)
+            self.log("reduced", loss, sync_dist=True)
 
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), lr=0.01)
@@ -91,7 +93,10 @@ def with_lightning():
     from lightning.pytorch.loggers import CSVLogger
 
     logger = CSVLogger(folder())
-    trainer = lightning.Trainer(max_epochs=EPOCHS, enable_progress_bar=False, logger=logger, log_every_n_steps=3)
+    options = {"devices": 2, "accelerator": "cpu"} if has("devices") else {}
+    trainer = lightning.Trainer(
+        max_epochs=EPOCHS, enable_progress_bar=False, logger=logger, log_every_n_steps=3, **options
+    )
     trainer.fit(Module(), DataLoader(rows(), 16, shuffle=True), DataLoader(rows()[:32], 16))
 
 
