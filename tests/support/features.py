@@ -37,6 +37,7 @@ PROMISES = (
     "recutting",
     "sharded workers",
     "sparse gradients",
+    "several threads",
     "sent folder",
     "final state",
     "results of vanishing hosts",

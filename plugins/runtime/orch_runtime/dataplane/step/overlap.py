@@ -36,6 +36,7 @@ from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.dataplane.step.mean_round import MeanRound
 from orch_runtime.dataplane.step.open_step import OpenStep
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.tensors.intra_op_threads import compute_serially
 from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
 from orch_runtime.dataplane.tensors.scattered import Value, empty_on, pieces_of, whole
 from orch_runtime.dataplane.tensors.side_stream import current_stream
@@ -229,6 +230,7 @@ class Overlap:
         Any error is stored, so that the script's thread can raise it later.
         """
         feed_links()
+        compute_serially()
         try:
             group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
         except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+from orch_runtime.dataplane.tensors.intra_op_threads import compute_serially
 
 PREPARED_FROM = 16 << 20  # bytes; less takes a few milliseconds anyway
 
@@ -32,7 +33,7 @@ class CopyMemory:
         """
         if self._prepared is None and self._size >= PREPARED_FROM:
             memory = empty_once(self._size, torch.uint8)
-            thread = threading.Thread(target=memory.zero_, name="orch-touches-pages", daemon=True)
+            thread = threading.Thread(target=_touch_pages, args=(memory,), name="orch-touches-pages", daemon=True)
             self._prepared = memory, thread
             thread.start()
 
@@ -51,3 +52,8 @@ class CopyMemory:
         """Free the preallocated buffer, because this worker has nothing to write for the checkpoint."""
         self._prepared = None
         self._size = 0
+
+
+def _touch_pages(memory: Tensor) -> None:
+    compute_serially()
+    memory.zero_()

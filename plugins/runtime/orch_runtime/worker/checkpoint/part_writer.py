@@ -19,6 +19,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.dataplane.tensors.intra_op_threads import compute_serially
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.protocol.checkpoint.part_writers import News, left_to, why_given_up
 from orch_runtime.protocol.checkpoint.records import Start
@@ -114,6 +115,7 @@ class PartWriter:
 
     def _run(self) -> None:
         reset_priority()
+        compute_serially()
         self._connection.open()
         while (task := self._queue.next()) is not None:
             if not isinstance(task, QueuedPart):

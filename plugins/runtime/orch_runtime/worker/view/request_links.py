@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from orch_core.contracts.cluster_state import View, ViewMember
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_runtime.dataplane.tensors.intra_op_threads import compute_serially
 from orch_runtime.dataplane.wire.peer_group import BLOB_LIMIT, JSON_LIMIT, Blob, pack_blob, read_specs
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.local.priority import reset_priority
@@ -175,6 +176,7 @@ class RequestLinks:
 
     def _serve(self, sock: socket.socket) -> None:
         reset_priority()
+        compute_serially()
         connection = _Connection(sock, self.count)
         with sock:
             try:

@@ -32,6 +32,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
+from orch_runtime.dataplane.tensors.intra_op_threads import compute_serially
 from orch_runtime.dataplane.wire.peer_group import JSON_LIMIT, LOOK_AFTER_MS, Blob, pack_blob
 from orch_runtime.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachable
 from orch_runtime.local import local_ranks
@@ -310,6 +311,7 @@ class _Feed:
 
     def _run(self) -> None:
         reset_priority()
+        compute_serially()
         try:
             while (item := self._next()) is not None:
                 self._send(item)
