@@ -15,12 +15,13 @@ from torch.utils.data import TensorDataset
 
 from orch_check.api import LOW_PRECISION, TOLERANCE
 from orch_core import failpoints
-from orch_demo.self_test.settings import COMPARED_STEPS, KILL_REQUEST, RESULT, STEP_LOG, STEPS, Settings
+from orch_demo.self_test.settings import COMPARED_STEPS, KILL_NOTICE, KILL_REQUEST, RESULT, STEP_LOG, STEPS, Settings
 from orch_testing.gate import Gate
 
 FEATURES = 64
 CLASSES = 16
 AWAIT_KILL = "contributed:*:sleep:60000"  # a failpoint right after a shard's gradients have entered the exchange
+LOG_EXCHANGE = "contributed:*:sleep:0"  # at the same place, but it only writes a line to the worker's log
 VICTIM = "w0.1"
 REPLACEMENT = "w0.2"  # the id of the worker that replaces the killed main worker
 
@@ -110,6 +111,9 @@ def wait_for_the_test(step: int) -> None:
     """
     worker = os.environ.get("ORCH_WORKER")
     if worker == VICTIM and Path(KILL_REQUEST).exists():
-        failpoints.arm(AWAIT_KILL, worker)
+        # The other workers may have left this step already, but they cannot finish the next one without this worker.
+        Path(KILL_REQUEST).rename(KILL_NOTICE.format(step + 1))
+    if Path(KILL_NOTICE.format(step)).exists():
+        failpoints.arm(AWAIT_KILL if worker == VICTIM else LOG_EXCHANGE)
     if worker != REPLACEMENT:
         Gate.from_environment(STEPS).wait(step)

@@ -15,7 +15,7 @@ from typing import Any, Self, TypeVar
 from orch_demo.claims import Claim
 from orch_demo.job import SEED, is_full, of_the_user
 from orch_demo.self_test.machine import Machine
-from orch_demo.self_test.settings import KILL_REQUEST, RESULT, Settings
+from orch_demo.self_test.settings import KILL_NOTICE, KILL_REQUEST, RESULT, Settings
 from orch_testing.live import Hung, LiveJob, Refused, kill_marked, members
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -34,7 +34,6 @@ VARIABLES = {
 #: Until its gate opens, a script makes five steps per second, and from step 40 on one per second.
 PACE = {"PAUSE": "0.2", "CRAWL_AT": "40"}
 STACKS_S = 20.0
-ENTER_EXCHANGE_S = 0.3  # for the other workers to finish their passes, so that the kill finds them waiting
 EXCEPTION = re.compile(r"^[\w.]+Error: .*", re.MULTILINE)
 
 T = TypeVar("T")
@@ -179,13 +178,13 @@ class Job(LiveJob):
             raise Failed(f"{self.name}: {collective} has failed while in use")
 
     def kill_main_worker(self) -> None:
-        """Kill the main worker during a gradient exchange, and wait until the others have continued without it."""
-        victim, pid = min(self.wait_for("the workers train", self._members).items())
-        request = self.folder / KILL_REQUEST
-        request.touch()
-        self.wait_for(f"{victim} is in an exchange", lambda: "failpoint contributed fires" in self._log_of(victim))
-        request.unlink()
-        time.sleep(ENTER_EXCHANGE_S)
+        """Kill the main worker when all workers are in a gradient exchange, and wait until the others continue."""
+        workers = self.wait_for("the workers train", self._members)
+        victim, pid = min(workers.items())
+        (self.folder / KILL_REQUEST).touch()
+        self.wait_for("all workers are in an exchange", lambda: all(map(self._has_entered_exchange, workers)))
+        (notice,) = self.folder.glob(KILL_NOTICE.format("*"))
+        notice.unlink()
         self.kill(pid)
         self.wait_for(f"the others continue without {victim}", lambda: (now := self._members()) and victim not in now)
 
@@ -228,6 +227,9 @@ class Job(LiveJob):
 
     def _log_of(self, worker: str) -> str:
         return (self.home / self.name / "logs" / f"{worker}.out").read_text(errors="replace")
+
+    def _has_entered_exchange(self, worker: str) -> bool:
+        return "failpoint contributed fires" in self._log_of(worker)
 
     def _uses_collective(self) -> bool:
         """Return whether each present worker has logged that it uses a collective."""
