@@ -9,8 +9,8 @@ from typing import Self
 STEPS = 160  # of each training whose weights are compared
 COMPARED_STEPS = 8  # with the CPU; these have no dropout, because each kind of device draws other random numbers
 OVERFLOW_EVERY = 5  # steps, from step 0 on, in a loop with a GradScaler
-KILL_REQUEST = "kill"  # the file with which a part asks the first main worker to wait for a kill in an exchange
-KILL_NOTICE = "kill-after-{}"  # that worker's new name for the file, with the last step before that exchange
+KILL_REQUEST = "kill"  # the self-test creates this file to make the first main worker wait for a kill in an exchange
+KILL_NOTICE = "kill-after-{}"  # the main worker renames the request, to tell all workers the last step before the kill
 RESULT = "result.json"  # the script's measurements, or under the key "skip" the reason why it cannot train
 STEP_LOG = "steps"  # a line for each step, with its number and the monotonic time
 
