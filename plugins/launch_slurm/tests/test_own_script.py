@@ -33,6 +33,7 @@ pytestmark = [
 GUIDE = Path(__file__).parents[3] / "docs" / "guide" / "sbatch-scripts.md"
 SEVERAL_NODES, ONE_NODE = re.findall(r"```bash\n(.*?)```", GUIDE.read_text(), re.DOTALL)
 SOON = "SchedulerParameters=sched_interval=1,batch_sched_delay=0\n"
+ENDED = ("CANCELLED", "COMPLETED", "FAILED", "NODE_FAIL", "TIMEOUT")
 
 
 @pytest.fixture
@@ -68,7 +69,22 @@ def submit(job: Launched, script: str, *options: str) -> None:
 
 
 def slurm_job(job: Launched) -> dict[str, str]:
-    return dict(re.findall(r"(\w+)=(\S+)", job.run("scontrol", "show", "job", "1")))
+    printed = job.run("scontrol", "show", "job", "1")
+    assert "JobState=" in printed, printed
+    return dict(re.findall(r"(\w+)=(\S+)", printed))
+
+
+def is_requeued(job: Launched, restarts: int) -> bool:
+    """Return whether Slurm has requeued its job `restarts` times, and fail if that job has ended instead."""
+    found = slurm_job(job)
+    assert found["JobState"] not in ENDED, f"{found['JobState']}\n{agents_messages(job)}"
+    return found["Restarts"] == str(restarts)
+
+
+def agents_messages(job: Launched) -> str:
+    """Return what the agents have said about the Slurm job. It does not reach `out` once the first node is lost."""
+    outputs = (job.folder / ".orch" / JOB / "agents").glob("*.out")
+    return "\n".join(line for output in outputs for line in output.read_text().splitlines() if "Slurm job" in line)
 
 
 def trains(job: Launched, workers: int, after: Status | None = None) -> Status:
@@ -85,7 +101,7 @@ def trains(job: Launched, workers: int, after: Status | None = None) -> Status:
 
 def start_again(job: Launched, restarts: int) -> None:
     """Wait until the Slurm job is requeued, and spare it the two minutes for which Slurm would hold it."""
-    job.until(lambda: (one := slurm_job(job))["JobState"] == "PENDING" and one["Restarts"] == str(restarts))
+    job.until(lambda: is_requeued(job, restarts) and slurm_job(job)["JobState"] == "PENDING")
     assert not job.run("scontrol", "update", "JobId=1", "TimeLimit=60", "StartTime=now+3")
 
 
@@ -118,6 +134,23 @@ def test_the_guides_script_loses_its_first_node_and_passes_two_time_limits(hosts
     history = json.loads(job.orch("history", "--json"))
     assert (history["counts"]["runs"], history["counts"]["lost_steps"]) == (3, 0)
     assert [(one["kind"], one["nodes"]) for one in history["incidents"]] == [("host-lost", ["b"])]
+
+
+@pytest.mark.thorough
+def test_a_job_is_requeued_while_slurm_tries_to_warn_a_dead_node(hosts: Hosts, job: Launched) -> None:
+    submit(job, SEVERAL_NODES, "--nodes=3")
+    trains(job, 3)
+    first = job.wait_for(lambda status: status["survives"] == 1)
+    lost_hosts.power_off(hosts, set(), hosts["b"])
+    job.wait_for(lambda status: len(members(status)) == 2 and status["step"] > first["step"] + 20)
+
+    shorten_time_limit(job)  # Slurm has not noticed the loss, so the job's state becomes SIGNALING for several seconds
+    job.until(lambda: is_requeued(job, 1))
+    job.run("scontrol", "update", "NodeName=b", "State=DOWN", "Reason=test")
+    start_again(job, 1)
+
+    trains(job, 3, after=first)
+    lost_hosts.finish(job, workers=3)
 
 
 @pytest.mark.thorough

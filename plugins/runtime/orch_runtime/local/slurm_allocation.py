@@ -17,6 +17,9 @@ TARGET = "allocation"
 OPTION = f"--on {BACKEND}:{TARGET}"  # starts a job on all nodes of the allocation
 ANSWER_S = 30.0
 FIELD_WIDTH = 4096  # squeue cuts off a longer value
+#: The short codes of squeue(1) for a job that keeps its nodes: running, signaling, resizing, stopped and suspended.
+#: A job is signaling until every node has confirmed a signal, which takes several seconds if one of them is dead.
+ALLOCATED = frozenset({"R", "SI", "RS", "ST", "S"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +36,12 @@ class SlurmJob:
         return f"{self.name} {self.restarts}"
 
     def is_ending(self) -> bool:
-        """Return whether Slurm no longer lists this job as running, for example because it was cancelled.
+        """Return whether Slurm takes this job's nodes away, for example because the job was cancelled.
 
         Return False if Slurm cannot be queried.
         """
         with suppress(OrchError):
-            return self._fields("StateCompact") != ["R"]
+            return ALLOCATED.isdisjoint(self._fields("StateCompact"))
         return False
 
     def requeue(self) -> None:
@@ -48,10 +51,11 @@ class SlurmJob:
     def cancel_without_script(self) -> None:
         """Cancel this Slurm job if it has lost the node that ran its batch script. Raises OrchError.
 
-        Normally the end of that script releases the allocation.
+        Normally the end of that script releases the allocation. A job that is already ending is left alone, because
+        Slurm may be requeueing it, and a cancellation would remove it from the queue.
         """
-        match self._fields("BatchFlag", "BatchHost", "NodeList"):
-            case ["1", first, nodes] if first not in _expanded(nodes):
+        match self._fields("StateCompact", "BatchFlag", "BatchHost", "NodeList"):
+            case [state, "1", first, nodes] if state in ALLOCATED and first not in _expanded(nodes):
                 _run("scancel", self.name)
 
     def _fields(self, *names: str) -> list[str]:
