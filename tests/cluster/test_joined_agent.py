@@ -28,6 +28,7 @@ def test_an_agent_that_fails_to_take_over_launching_other_agents_retries_with_ex
 def test_a_leaderless_agent_records_that_training_completed_even_if_the_result_has_no_weights_hash(
     monkeypatch, known_to
 ):
+    monkeypatch.setattr(joined_agent.ClusterAgent, "close", Mock())
     monkeypatch.setattr(joined_agent, "status_lines", Mock())
     monkeypatch.setattr(joined_agent, "saved_states", saved := Mock())
     results = {known_to: Mock(weights_sha256="")}

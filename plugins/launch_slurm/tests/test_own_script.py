@@ -110,6 +110,15 @@ def shorten_time_limit(job: Launched) -> None:
     assert not job.run("scontrol", "update", "JobId=1", "EndTime=now+110")
 
 
+def continue_after_requeue(job: Launched, first: Status) -> None:
+    """Wait for a requeue while Slurm has not noticed the loss of node `b`, and check the next run's weights."""
+    job.until(lambda: is_requeued(job, 1))
+    job.run("scontrol", "update", "NodeName=b", "State=DOWN", "Reason=test")
+    start_again(job, 1)
+    assert trains(job, 3, after=first)["step"] > first["step"]
+    lost_hosts.finish(job, workers=3)
+
+
 @pytest.mark.proves("launch_slurm")
 def test_the_guides_script_loses_its_first_node_and_passes_two_time_limits(hosts: Hosts, job: Launched) -> None:
     submit(job, SEVERAL_NODES, "--nodes=3")
@@ -145,12 +154,17 @@ def test_a_job_is_requeued_while_slurm_tries_to_warn_a_dead_node(hosts: Hosts, j
     job.wait_for(lambda status: len(members(status)) == 2 and status["step"] > first["step"] + 20)
 
     shorten_time_limit(job)  # Slurm has not noticed the loss, so the job's state becomes SIGNALING for several seconds
-    job.until(lambda: is_requeued(job, 1))
-    job.run("scontrol", "update", "NodeName=b", "State=DOWN", "Reason=test")
-    start_again(job, 1)
+    continue_after_requeue(job, first)
 
-    trains(job, 3, after=first)
-    lost_hosts.finish(job, workers=3)
+
+@pytest.mark.thorough
+def test_a_job_is_requeued_if_its_first_node_is_lost_just_before_the_warning(hosts: Hosts, job: Launched) -> None:
+    submit(job, SEVERAL_NODES, "--nodes=3")
+    trains(job, 3)
+    first = job.wait_for(lambda status: status["survives"] == 1)
+    lost_hosts.power_off(hosts, set(), hosts["b"])
+    assert not job.run("scancel", "--ctld", "--signal=USR1", "1")  # the job stops before it gets a new manager
+    continue_after_requeue(job, first)
 
 
 @pytest.mark.thorough

@@ -24,7 +24,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.summary import Summary
-from orch_runtime.agent import health_check, saved_states, scaled_workers
+from orch_runtime.agent import health_check, saved_states, scaled_workers, slurm_job_end
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
@@ -263,10 +263,9 @@ class Agent:
         stopped in order to continue later. It cancels the Slurm job if nothing else would release the nodes.
         """
         self._event_reporter.end(summary)
-        state = self._leader_connection.cluster_state
-        agent = self._part.agent
-        if not summary.left and (agent is None or (state is not None and state.manager == agent)):
-            self._warnings.end_slurm_job(summary)
+        if not summary.left and slurm_job_end.is_responsible(self._part.agent, self._leader_connection.cluster_state):
+            wants_requeue = self._warnings.wants_requeue
+            slurm_job_end.requeue_or_cancel(self._job.spec, summary, self.announce, wants_requeue=wants_requeue)
 
     # ---------------------------------------------------------------- event handlers
 

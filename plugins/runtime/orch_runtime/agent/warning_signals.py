@@ -5,7 +5,7 @@ A scheduler may signal one process of a job, each host's agent, or every process
 * The training script's own signal handler runs once in every worker. To achieve that, an agent reports the signal to
   the leader, and the leader tells all agents. Each agent then signals its workers, unless the scheduler already has.
 * The job writes a checkpoint. It then keeps training, unless it is configured to be requeued in Slurm. In that case it
-  stops. orch requests the requeue only after the job has stopped, so that the requeue cannot cut the save short.
+  stops. `slurm_job_end` requests the requeue only after that, so that the requeue cannot cut the save short.
 """
 
 import asyncio
@@ -19,12 +19,9 @@ from contextlib import suppress
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import OrchError
-from orch_core.contracts.job import JobFile, JobStatus
-from orch_core.contracts.summary import Summary
+from orch_core.contracts.job import JobFile
 from orch_runtime.local import slurm_allocation
-from orch_runtime.local.slurm_allocation import SlurmJob
 from orch_runtime.messages.status import WarningSignal
-from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.leader import decisions
 
@@ -109,41 +106,6 @@ class WarningSignals:
             if warning != self._own and not self._is_copy(warning.number):
                 self._relayed.add(warning.number)
                 signal.raise_signal(warning.number)
-
-    def end_slurm_job(self, summary: Summary) -> None:
-        """Requeue or cancel the Slurm job in which orch runs, after training has ended. This call blocks.
-
-        The Slurm job is requeued if training has stopped in order to continue in a new allocation. It is cancelled if
-        it has lost the node that ran its batch script, because normally the end of that script releases the nodes. In
-        all other cases it is left alone.
-        """
-        spec = self._job().spec
-        if (slurm_job := slurm_allocation.of_job(spec)) is None:
-            return
-        try:
-            if self.wants_requeue and summary.status is JobStatus.INTERRUPTED:
-                why_not = self._why_not_requeue(summary, slurm_job)
-                self._announce(f"Slurm job {slurm_job.name} {why_not or 'is requeued, and will resume by itself'}")
-                if not why_not:
-                    slurm_job.requeue()
-                    return
-            if spec.cluster is not None:
-                slurm_job.cancel_without_script()
-        except OrchError as error:
-            self._announce(f"{error}; check the Slurm job with squeue, and submit it again if it has to continue")
-
-    def _why_not_requeue(self, summary: Summary, slurm_job: SlurmJob) -> str:
-        """Check whether a job that has stopped for its time limit should really be put back into Slurm's queue.
-
-        Return "" if so. Otherwise return the reason, for example that the job was cancelled or has saved no new step.
-        """
-        if slurm_job.is_ending():
-            return "is not requeued, because it was cancelled or has reached its time limit before the job had stopped"
-        if traits_of(self._job().spec.mode).script_saves:  # orch may see neither its steps nor its checkpoints
-            return ""
-        if not summary.final_checkpoint or summary.steps <= summary.resumed_at:
-            return "is not requeued, because it has saved no new step: the next run would repeat this one"
-        return ""
 
     def _is_copy(self, number: int) -> bool:
         return time.monotonic() - self._handled_at.get(number, -math.inf) < SAME_SIGNAL_S
