@@ -25,7 +25,7 @@ from tests.support.tiers import thorough_except
 
 ROOT = Path(__file__).parents[2]
 SMALL = ROOT / "tests" / "scripts" / "small.py"
-RELEASES = ("f5a2894", "aa0622f", "566e0ff", "59abd4f0", "bc9e95a2", "3b084459", "1e3692a1")
+RELEASES = ("f5a2894", "aa0622f", "566e0ff", "59abd4f0", "bc9e95a2", "3b084459", "1e3692a1", "f455c589")
 ONE_COORDINATOR = ("--coordinators", "1")
 
 pytestmark = [pytest.mark.live, pytest.mark.cold]
