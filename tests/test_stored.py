@@ -1,6 +1,6 @@
 """Tests that this version opens the job folders and checkpoints of earlier releases.
 
-In the files of 3b084459 and 1e3692a1, each job's token and TLS credentials were replaced after it had ended.
+In the files of 3b084459 and later, each job's token and TLS credentials were replaced after it had ended.
 """
 
 import json
@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from safetensors.numpy import load_file
 
 import orch_jobs
 from orch_consensus_raft.wal import WriteAheadLog
@@ -16,11 +17,14 @@ from orch_core.cli.main import main
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
+from orch_dashboard_panel import page_rules
+from orch_dashboard_panel.rule_book import RuleBook
 from orch_dashboard_panel.sqlite_storage import History
 from orch_dashboard_panel.store import Store
 from orch_runtime.checkpoints import manifests
 from orch_testing.live import LiveJob, run_plain
 from tests.support.frameworks import check_resumed
+from tests.support.several_hosts import SeveralHosts
 
 STORED = Path(__file__).with_name("stored") / "f5a2894"
 CHECKPOINTS = STORED.with_name("aa0622f") / "checkpoints"
@@ -28,6 +32,7 @@ SCRIPT = STORED.parents[1] / "scripts" / "small.py"  # it has written them
 FROZEN = STORED.with_name("59abd4f0")
 CONFIGURED = STORED.with_name("3b084459")
 STOPPED = STORED.with_name("1e3692a1")
+TABLES = STORED.with_name("f455c589")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 pytestmark = pytest.mark.always
@@ -346,3 +351,62 @@ def test_an_old_checkpoint_that_never_reached_its_store_can_be_uploaded(orch, tm
     assert row["step"] == 7
     orch("checkpoint", "copy", str(tmp_path / "store"), row["name"])
     assert f"{row['name']} is good" in orch("checkpoint", "verify", "--checkpoint", str(tmp_path / "store"))
+
+
+@pytest.mark.parametrize("folder", ["f455c589/tables"], indirect=True)
+def test_an_old_checkpoint_with_tables_passes_verification_and_exports_all_rows(orch, tmp_path: Path) -> None:
+    assert "-step-000000007-1 is good" in orch("checkpoint", "verify")
+    orch("checkpoint", "export", str(tmp_path / "model.safetensors"))
+    tensors = load_file(tmp_path / "model.safetensors")
+    assert (tensors["users.weight"].shape, tensors["items.weight"].shape) == ((40, 4), (90, 4))
+    sums = {name: tensor.astype("float64").sum() for name, tensor in tensors.items()}
+    assert sums == pytest.approx(json.loads((TABLES / "expected.json").read_text())["sums"], abs=1e-9)
+
+
+@pytest.mark.live
+def test_an_old_job_with_tables_resumes_with_the_losses_of_an_uninterrupted_job(tmp_path: Path) -> None:
+    shutil.copytree(TABLES / "tables", tmp_path / "home")
+    shutil.copy(TABLES / "train.py", tmp_path)
+    with LiveJob(tmp_path, "train.py", "tables", workers=2, shards=None, options=["--resume"], name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert (ended.summary["resumed_at"], ended.summary["steps"]) == (7, 15)
+    expected = json.loads((TABLES / "expected.json").read_text())["losses"]["tables"]
+    found = orch_jobs.curves("old", job.home)["loss"].dropna()
+    assert [*found] == pytest.approx(expected, rel=1e-4)  # another CPU may round otherwise
+
+
+def test_the_rules_that_were_added_on_the_page_of_an_earlier_release_stay_in_force(tmp_path: Path) -> None:
+    book = RuleBook(tmp_path / "alerts.yaml", TABLES / "page-rules" / page_rules.FILE)
+    book.poll()
+    assert not book.error
+    added = [(rule.name, rule.query, rule.for_s, rule.severity) for rule in book.rules.rules if rule.name in book.added]
+    assert added == [("LossHigh", "loss > 5", 30, "error"), ("FewWorkers", "orch_cluster_workers < 2", 0, "warning")]
+
+
+@pytest.mark.parametrize("folder", ["f455c589/by-hand"], indirect=True)
+def test_an_old_job_that_was_started_by_hand_shows_its_status_checkpoints_and_losses(orch, folder: Path) -> None:
+    status = json.loads(orch("status", "--json"))
+    assert (status["status"], status["step"]) == ("finished", 7)
+    assert json.loads(orch("history", "--json"))["incidents"] == []
+    assert [row["step"] for row in json.loads(orch("checkpoint", "ls", "--json"))] == [5, 7]
+    expected = json.loads((TABLES / "expected.json").read_text())["losses"]["dense"]
+    assert [*orch_jobs.curves("old", folder.parent)["loss"]] == expected[:7]
+
+
+@pytest.mark.live
+def test_an_old_job_that_was_started_by_hand_resumes_with_the_losses_of_an_uninterrupted_job(tmp_path: Path) -> None:
+    home = shutil.copytree(TABLES / "by-hand", tmp_path / "home")
+    script = Path(shutil.copy(TABLES / "train.py", tmp_path))
+    command = json.loads((home / "old@c0/job.json").read_text())["again"]
+    with SeveralHosts(tmp_path, script) as job:
+        job.start("coordinator", *command, home="home")
+        job.wait_until_told("coordinator", "run `orch worker`")
+        job.start("a", "worker", home="home")
+        job.start("b", "worker", home="home")
+        assert [job.end(name) for name in ("a", "b", "coordinator")] == [0, 0, 0], job.outputs()
+    summary = json.loads((home / "old@c0/outcome.json").read_text())
+    assert (summary["resumed_at"], summary["steps"]) == (7, 15)
+    expected = json.loads((TABLES / "expected.json").read_text())["losses"]["dense"]
+    found = orch_jobs.curves("old", home)["loss"].dropna()
+    assert [*found] == pytest.approx(expected, rel=1e-4)  # another CPU may round otherwise
