@@ -230,7 +230,7 @@ class Failure:
     """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
-    # "script", "guard", "configuration", "strategy", "exit", "poison", "drift", "device" or "checkpoint"
+    # "script", "guard", "configuration", "strategy", "exit", "poison", "drift", "device", "checkpoint" or "join"
     kind: str
     message: str  # one sentence
     traceback: str = ""
@@ -252,6 +252,16 @@ class SetupFailure:
 
     failure: Failure
     count: int = 1  # consecutive failures in this slot; 0 once a worker of the slot has joined the view
+
+
+@dataclass(frozen=True, slots=True)
+class FailedJoin:
+    """A record of a worker that had to be replaced because it could not train together with the other workers."""
+
+    worker: WorkerId
+    reason: str
+    count: int = 1  # consecutive failures in this slot; 0 once they no longer count against the slot
+    is_after_training: bool = False  # the members had finished training
 
 
 @dataclass(frozen=True, slots=True)
@@ -518,6 +528,7 @@ class ClusterState:
     observers: str = field(default="", repr=False)  # `JobFile.observers`, for the agents of other hosts
     nodes: Mapping[str, str] = field(default_factory=dict)  # `Event.node` of the hosts in use
     replaced_hosts: int = 0  # the number of new agents that have taken slots from earlier ones
+    failed_joins: tuple[FailedJoin, ...] = ()  # the most recent one of each slot
 
     @property
     def reached_step(self) -> GlobalStep:

@@ -219,6 +219,12 @@ class EventKind(StrEnum):
         "a new worker has failed before it reached the training loop",
         Visibility.NOTICE,
     )
+    SLOT_EMPTY = (
+        "slot-empty",
+        Severity.WARN,
+        "the job continues without a worker, because three replacements in a row have failed",
+        Visibility.NOTICE,
+    )
     INCOMPLETE = (
         "incomplete",
         Severity.WARN,

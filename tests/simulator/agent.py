@@ -97,7 +97,8 @@ class Agent(Client):
             self.processes[worker.id] = replace(self.processes[worker.id], failed=True)
             if worker_restarts.may_fail_job(process, self.cluster_state):
                 self.closing.fail(failure, self.world.now, own=False)
-        self.reporter.record_exit(worker.id, ExitRecord(failure=failure, saw=worker.member.saw, step=worker.noted_step))
+        record = ExitRecord(failure=failure, saw=worker.member.saw, step=worker.noted_step)
+        self.reporter.record_exit(worker.id, replace(record, join_problem=worker.join_problem))
         self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
         self.report()
         self._look()

@@ -88,7 +88,17 @@ setup-crashes-end-the-job: crashes before joining do not end a job that others t
 agent-forgets-the-verdict: a slot is tried again even if the record of its failed set-up is lost
     agent.worker_restarts._reconcile_slot: last.is_tolerated or =>
 gives-up-without-saving: a job that gives up saves its state first
-    leader.setup_failures.give_up: deferred_failure= => failure=
+    leader.replacement_limit.give_up: deferred_failure= => failure=
+failed-joins-are-not-counted: a job does not wait forever for a main worker that cannot train with the others
+    leader.failed_joins.take_in: if report.join_problem and => if False and
+kills-count-as-failed-joins: exits that follow the deaths of other members do not exhaust a slot
+    leader.failed_joins.reset_after_other_losses: if all( => if True or all(
+failed-joins-are-never-forgiven: a slot whose worker has trained gets all attempts again
+    leader.failed_joins._reset_proven_slots: proven.__contains__ => lambda slot: False
+no-main-worker-for-the-end: a main worker that could not train may still run the end of the script
+    leader.failed_joins.take_in: if trained else cluster_state => if False else cluster_state
+exhausted-slot-is-retried-at-once: a slot whose workers cannot train does not keep interrupting the job
+    leader.replacement_limit.delay_s: if known is None or => if True or
 
 # rollbacks
 old-generation-joins: a worker that was started before a rollback never joins after it

@@ -68,6 +68,8 @@ class Code:
             return
         while how == "hangs":
             yield None
+        if how == "misfits":
+            self.worker.give_way("it reads other data")
         if how == "raises":
             self.failure = Failure(self.worker.id, "script", "the new code raises")
             self.worker.report()

@@ -67,6 +67,7 @@ class Worker(Client):
         self.stalled_s = 0.0  # set by a scenario: how long its script waits for a core next time
         self.busy = False  # frozen, but its agent sees a running process
         self.exit_code: int | None = None
+        self.join_problem = ""
         self.links = Links(self)
         self.local_ranks = LocalRanks(self)
         self._life = self.script.life()
@@ -403,6 +404,7 @@ class Worker(Client):
     def give_way(self, reason: str) -> NoReturn:
         """The script's thread ends the process."""
         self.world.say(f"{self.name} gives way: {reason}")
+        self.join_problem = reason
         self.exit(EVICTED)
         raise Killed
 

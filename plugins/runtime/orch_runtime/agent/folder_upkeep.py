@@ -15,6 +15,7 @@ from orch_core.filesystem import free_bytes
 from orch_runtime.agent import start_reserve
 from orch_runtime.agent.folder import check_space
 from orch_runtime.local import bounded_log, own_files
+from orch_runtime.local.crash_note import JOIN_PROBLEM
 
 LOOK_S = 5.0
 HUNG_S = 600.0  # work that has not begun by then is queued again
@@ -98,7 +99,7 @@ def _outdated(folder: Path) -> Iterator[str]:
     """
     kinds: defaultdict[object, list[tuple[int, str]]] = defaultdict(list)
     for entry in list(os.scandir(folder)):
-        process = entry.name.removesuffix(".json").removesuffix(".view")
+        process = entry.name.removesuffix(".json").removesuffix(".view").removesuffix(JOIN_PROBLEM)
         with contextlib.suppress(ValueError, OSError):
             worker, local_rank = worker_and_local_rank(process)
             slot, incarnation = slot_and_incarnation(worker)

@@ -34,7 +34,7 @@ from orch_runtime.agent.stack_collector import StackCollector
 from orch_runtime.agent.worker_group import WorkerGroup
 from orch_runtime.agent.worker_interface import Situation, Supervisor
 from orch_runtime.curves.shared_buffer import VARIABLE as CURVES
-from orch_runtime.local.crash_note import last_step, read_note, read_view
+from orch_runtime.local.crash_note import last_step, read_join_problem, read_note, read_view
 from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.step_journal import VARIABLE as JOURNAL
@@ -383,7 +383,11 @@ class Workers:
         if failure is not None and process.asked_at is not None:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
         record = ExitRecord(
-            read_note(file), failure, None if last_view is None else ViewNumber(last_view), last_step(file)
+            note=read_note(file),
+            failure=failure,
+            saw=None if last_view is None else ViewNumber(last_view),
+            step=last_step(file),
+            join_problem=next(filter(None, (read_join_problem(notes, name) for name in group.names)), ""),
         )
         self._reporter.record_exit(worker, record)
         return process, failure

@@ -177,6 +177,7 @@ def for_workers(cluster_state: ClusterState) -> ClusterState:
         recoveries=(),
         deaths=(),
         setup_failures=(),
+        failed_joins=(),
         silent_hosts=(),
         nodes={},
         dashboard=None,

@@ -21,6 +21,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep
 from orch_runtime.messages.status import CrashNote
 
+JOIN_PROBLEM = ".reason"  # the suffix of the file of `write_join_problem`
 SLOT_BYTES = 16 * 1024  # room for about 2,000 sample indices; a note keeps at most SAMPLES_KEPT
 SAMPLES_KEPT = 1024
 
@@ -121,6 +122,24 @@ def _truncated(note: CrashNote) -> CrashNote:
     if len(note.samples) <= SAMPLES_KEPT:
         return note
     return CrashNote(note.step, note.shard, note.samples[:SAMPLES_KEPT])
+
+
+def write_join_problem(notes: Path, process: str, reason: str) -> None:
+    """Record why the worker process named `process` exits: it cannot train with the other workers.
+
+    `notes` is the folder of the notes. Errors are ignored, because the process must exit in any case.
+    """
+    with suppress(OSError):
+        notes.mkdir(parents=True, exist_ok=True)
+        (notes / f"{process}{JOIN_PROBLEM}").write_text(reason, errors="backslashreplace")
+
+
+def read_join_problem(notes: Path, process: str) -> str:
+    """Return the reason that :func:`write_join_problem` has recorded for `process`, or "" if there is none."""
+    try:
+        return (notes / f"{process}{JOIN_PROBLEM}").read_text(errors="replace")
+    except OSError:
+        return ""
 
 
 def write_view(path: Path, number: int) -> None:

@@ -28,7 +28,7 @@ def _files(*patterns: str) -> Names:
 _PROCESS = r"[ws]\d+\.\d+(:\d+)?"
 PRIVATE: Names = {}  # a folder that is orch's as a whole, because a consensus plugin chooses the names in it
 COORDINATORS: Names = {r"coordinator-c\d+": PRIVATE}
-NOTES = _files(rf"{_PROCESS}(\.view)?")
+NOTES = _files(rf"{_PROCESS}(\.view|\.reason)?")
 RUN: Names = {  # what belongs to one run, and is moved aside when the next one starts
     **_files(
         r"(job|host|summary|outcome|submission|cluster-state|revived-\d+)\.json",

@@ -177,6 +177,7 @@ class ProcessReport:
     why: str = ""  # the error with which it has aborted
     step: GlobalStep | None = None  # for a dead worker: the step of its last pass
     death: str = ""  # for a dead worker: the `Event.cause` of its end, if its exit code is not the cause
+    join_problem: str = ""  # for a worker that has exited because it could not train with the others: the reason
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import CodeVersion
 from orch_runtime.local import code_archive, installed_program, local_ranks, setenv_race, stack_dumps, step_journal
 from orch_runtime.local import lifeline as lifelines
+from orch_runtime.local.crash_note import write_join_problem
 from orch_runtime.local.own_code import PACKAGES
 from orch_runtime.local.shared_memory import attach
 from orch_runtime.local.telemetry_ring import share_with_agent
@@ -87,6 +88,8 @@ def main(argv: Sequence[str]) -> int:
     )
     with _exporting(setting) as flush:
         bridge, control = _start_control(setting, ranks, lambda code, reason: leave(setting, code, reason, flush))
+        if setting.folder is not None:
+            bridge.note_join_problem = partial(write_join_problem, setting.folder / "notes", setting.process)
         session = Session(setting, bridge, guard)
         if ranks.size > 1:
             session.failure_save.start()

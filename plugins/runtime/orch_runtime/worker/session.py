@@ -119,7 +119,7 @@ class Session:
             continues_job=lambda: self.step > 0,
             is_training=lambda: self.loops.position.in_epochs,
         )
-        self.outputs: ScriptOutputs = ScriptOutputs(setting, position, result_warnings.warn, bridge.give_way)
+        self.outputs: ScriptOutputs = ScriptOutputs(setting, position, result_warnings.warn, bridge.restart)
         self.reporter = Reporter(
             setting,
             bridge,

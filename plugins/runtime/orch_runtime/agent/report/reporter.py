@@ -59,6 +59,7 @@ class ExitRecord:
     failure: Failure | None = None
     saw: ViewNumber | None = None  # the newest view that it knew of
     step: GlobalStep | None = None  # of its last pass
+    join_problem: str = ""  # why it could not train with the other workers, if it has exited for that reason
 
 
 class Reporter:
@@ -162,6 +163,7 @@ class Reporter:
             why=process.why,
             step=record.step,
             death=process.death,
+            join_problem=record.join_problem,
         )
 
 

@@ -5,6 +5,7 @@ Each slot has one process at a time. More than `max_restarts` *counted* exits wi
 happens after an exit depends on its cause:
 
 * Exit code 75 means that the worker was removed from the job. It is restarted, and the exit is not counted.
+  If the slot's new workers keep ending in this way, the restart is delayed (see `leader.replacement_limit`).
 * After a signal or another nonzero exit code, the worker is restarted, and the exit is counted.
 * After a failure of its device, the worker is restarted, and the exit is not counted (see `device_pool`).
 * A worker that has reported an error in the script or its configuration is not restarted. The leader fails the job.
@@ -51,7 +52,7 @@ from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, Inc
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended, in_local_rank
-from orch_runtime.protocol.leader import bad_hosts, setup_failures
+from orch_runtime.protocol.leader import bad_hosts, replacement_limit, setup_failures
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
@@ -421,6 +422,8 @@ def _reconcile_slot(
             return Reconciliation()
     last = incarnations[-1] if incarnations else None
     earliest = float("-inf")
+    if cluster_state is not None and last is not None and (delay_s := replacement_limit.delay_s(cluster_state, slot)):
+        earliest = (last.exited_at or now) + delay_s
     if (
         cluster_state is not None
         and last is not None

@@ -343,7 +343,7 @@ def end_of(report: ProcessReport) -> str:
     if report.death == "host":
         return "was lost with its host or its agent"
     if report.exit_code == EVICTED:
-        return "ended, to be replaced"
+        return "ended, to be replaced" + (f" ({report.join_problem})" if report.join_problem else "")
     if report.death == "removed" and report.exit_code:
         return "was ended by orch"
     return how_it_ended(report.exit_code) + in_local_rank(report.local_rank)

@@ -227,7 +227,10 @@ def _with_history(newest: ClusterState, known: Collection[ClusterState]) -> Clus
     full = next((state for state in same if state.events and state.view == newest.view), None)
     if newest.events or full is None:
         return newest
-    omitted = ("views", "past_views", "events", "recoveries", "deaths", "setup_failures", "silent_hosts", "dashboard")
+    omitted = (
+        *("views", "past_views", "events", "recoveries", "deaths"),
+        *("setup_failures", "failed_joins", "silent_hosts", "dashboard"),
+    )
     return replace(newest, **{name: getattr(full, name) for name in omitted})
 
 

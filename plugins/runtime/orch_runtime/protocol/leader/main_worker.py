@@ -8,6 +8,7 @@ The job never ends training without waiting for the main worker. If the main wor
 restart from the final checkpoint and run the rest of the script again.
 """
 
+import math
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -15,7 +16,7 @@ from orch_core.contracts.cluster_state import ClusterState, Failure, Finished, M
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_runtime.protocol.checkpoint.names import step_and_view
-from orch_runtime.protocol.leader import setup_failures
+from orch_runtime.protocol.leader import replacement_limit
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Observed, silent_at
 from orch_runtime.protocol.leader.rollback import roll_back
 
@@ -88,15 +89,33 @@ def limit_wait(
             cluster_state = cluster_state.with_event(
                 wall, EventKind.WAITING, f"{text} (see --main-timeout)", cause="main-worker"
             )
-    failed = setup_failures.of_slot(cluster_state, MAIN)
-    if failed is not None and failed.count >= setup_failures.ATTEMPTS:
-        return setup_failures.give_up(cluster_state, failed.failure, "no new main worker can start", wall), None
-    if limit_s and wall >= since + limit_s:
-        why = f"no new main worker has joined within {limit_s:g} s (--main-timeout)"
-        return setup_failures.give_up(
-            cluster_state, Failure(_newest(cluster_state), "exit", why, at=wall), why, wall
-        ), None
-    return cluster_state, since + limit_s if limit_s else None
+    if (failure := replacement_limit.exhausted(cluster_state).get(MAIN)) is not None:
+        return replacement_limit.give_up(cluster_state, failure, "no new main worker can start", wall), None
+    if not limit_s:
+        return cluster_state, None
+    due = min(since, _unreachable_since(cluster_state)) + limit_s
+    if wall < due:
+        return cluster_state, due
+    why = f"no new main worker has joined within {limit_s:g} s (--main-timeout)"
+    failure = Failure(_newest(cluster_state), "exit", why, at=wall)
+    return replacement_limit.give_up(cluster_state, failure, why, wall), None
+
+
+def _unreachable_since(cluster_state: ClusterState) -> float:
+    """Return the Unix time since which each new main worker has lost its links before the next step, or infinity.
+
+    Each such worker ends the wait for a moment, when it joins. The timeout must not start again because of that. A
+    network may heal at any time, so only the timeout limits these attempts, and not their number.
+    """
+    assert cluster_state.view is not None
+    removals = [
+        view
+        for view, slots in cluster_state.connectivity_removals
+        if MAIN in slots and view.at_step == cluster_state.view.at_step
+    ]
+    if len(removals) < replacement_limit.ATTEMPTS:
+        return math.inf
+    return cluster_state.started_at + removals[0].at_s
 
 
 def owes_end(cluster_state: ClusterState) -> bool:

@@ -4,7 +4,7 @@
 applies these rules in order:
 
 1. record what processes report about their hosts (``host_failures``), themselves (``worker_lifecycle.take_in``), their
-   devices (``device_faults``) and the start of their scripts (``setup_failures``, ``decisions``);
+   devices (``device_faults``) and the start of their scripts (``setup_failures``, ``failed_joins``, ``decisions``);
 2. return to a checkpoint if the members' training states differ (``differences``), advance a running `orch update`
    (``code_updates``), and end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
@@ -19,7 +19,8 @@ applies these rules in order:
 11. with several agents, exclude faulty hosts (``host_failures.review``) and assign slots (``slot_assignment.assign``);
 12. choose the agent that starts and replaces hosts (``fleet_placement.choose``);
 13. choose the agent that runs the dashboard (``dashboard_placement.choose``);
-14. stop the job if it has waited too long for a new main worker in slot w0 (``main_worker.limit_wait``).
+14. stop the job if it has waited too long for a new main worker in slot w0 (``main_worker.limit_wait``);
+15. continue without a slot whose new workers keep failing, or else stop the job (``replacement_limit``).
 
 Rules 5 to 10 are skipped if one of rules 2 to 4 applies.
 
@@ -56,6 +57,7 @@ from orch_runtime.protocol.leader import (
     decisions,
     device_faults,
     differences,
+    failed_joins,
     fleet_placement,
     guard_events,
     hang_detector,
@@ -64,6 +66,7 @@ from orch_runtime.protocol.leader import (
     main_worker,
     mixed_hardware,
     recutting,
+    replacement_limit,
     setup_failures,
     slow_exchange,
 )
@@ -97,6 +100,10 @@ __all__ = [
 
 SAVING_S = 12.0  # slightly longer than workers may take to save the state
 EXCHANGE_S = 60.0  # a state transfer before a step takes less, unless its sender has left
+DIVERGED = (
+    "its script reads other data or takes another path than the others'; the data, their order and the script's "
+    "decisions must not depend on the process, the time, or variables that a new worker lacks"
+)
 STARTS_KEPT = 100  # coordinator starts kept in `lineage`; clients know the last one
 
 
@@ -217,6 +224,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     # leads to.
     new = host_failures.take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, now, wall)
     new = setup_failures.take_in(new, reported_failures(new, observed), observed, wall)
+    new = failed_joins.take_in(new, observed, trained=bool(new.failed_joins) and _all_done(new, observed))
     new = main_worker.take_in(decisions.take_in(new, observed), observed)
     # Deaths and new checkpoints come next, because the rules below need to know who is alive and which checkpoint the
     # job can return to.
@@ -245,6 +253,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         # `fall_back` marks workers as leaving, which `next_view` takes into account. The other rules follow it, because
         # the shard count, the last step, hangs and checkpoint requests all depend on who the members are now.
         new, check_at = next_view(recutting.fall_back(new, observed, wall), observed, now, wall)
+        new = failed_joins.reset_after_other_losses(cluster_state, new)
         new = recutting.end_if_stranded(form(new, observed, wall), observed, wall)
         new, recut_due = recutting.recut(new, observed, wall)
         new = log_recovery.watch_votes(watch(cluster_state, new, observed, now, wall), observed, now, wall)
@@ -270,6 +279,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = fleet_placement.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
     new, main_due = main_worker.limit_wait(new, observed, wall, trained=trained)
+    new = replacement_limit.respond(cluster_state, new, wall)
     deadlines = (now + at - wall for at in (code_updates.due_at(new), main_due) if at is not None)
     check_times = [at for at in (check_at, loss_at, *deadlines) if at is not None]
     return NextClusterState(
@@ -524,6 +534,7 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
 
 def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
+    cluster_state = failed_joins.record(cluster_state, worker, DIVERGED)
     return replace(cluster_state, dead=(*cluster_state.dead, worker)).with_event(
         wall, EventKind.EVICT, text, worker, cause="diverged"
     )

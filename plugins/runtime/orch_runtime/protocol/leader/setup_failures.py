@@ -1,8 +1,8 @@
 """The leader's rules for a *set-up failure*: a new worker fails before it reaches its training loop.
 
 Such a failure normally does not end a job in which other workers are training. The leader records the error and
-requests a checkpoint. The agent starts another worker in the slot, after a delay that grows with each failure. If the
-job cannot continue without that worker, it *gives up* after ATTEMPTS failures: it saves its state and then fails.
+requests a checkpoint. The agent starts another worker in the slot, after a delay that grows with each failure.
+`replacement_limit` decides what happens if the failures repeat.
 
 A death by a signal does not point to an error in the script, so it counts against `max_restarts` as usual. Once that
 limit is reached, each further death of a worker that has not joined yet is treated as a set-up failure.
@@ -13,13 +13,12 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, SetupFailure, replace_if_changed
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
 from orch_runtime.messages.status import ProcessState
 from orch_runtime.protocol.leader import checkpoint_schedule
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.worker.member import EVICTED
 
-ATTEMPTS = 3
 DELAYS_S = (0.5, 2.0, 10.0, 60.0, 300.0)  # before the next attempt; the last one repeats
 TRACEBACK_KEPT = 2000  # characters, because every commit carries them
 
@@ -61,8 +60,7 @@ def is_tolerable(cluster_state: ClusterState, failure: Failure) -> bool:
 def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Observed, wall: float) -> ClusterState:
     """Record the new workers that have failed before reaching their training loops, so that they are started again.
 
-    If repeated failures leave fewer than `min_workers` workers, the job is stopped. Call this before the failed workers
-    are marked as dead in the cluster state.
+    Call this before the failed workers are marked as dead in the cluster state.
     """
     if cluster_state.failure is not None:
         return cluster_state
@@ -75,21 +73,7 @@ def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Obse
     kept = tuple(
         replace(record, count=0) if _slot(record) in members else record for record in cluster_state.setup_failures
     )
-    exhausted = [
-        record for record in kept if record.count >= ATTEMPTS and _slot(record) in cluster_state.wanted_slot_set
-    ]
-    possible = len(cluster_state.worker_slots) - workers_in(record.failure.worker for record in exhausted)
-    if exhausted and possible < cluster_state.job.min_workers:
-        cluster_state = give_up(cluster_state, exhausted[0].failure, "too few workers can start", wall)
     return replace_if_changed(cluster_state, setup_failures=kept)
-
-
-def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float) -> ClusterState:
-    """Stop the job, so that it saves its state and then fails with `failure`."""
-    if cluster_state.is_ending:
-        return cluster_state
-    stopped = replace(cluster_state, stop="stopped", deferred_failure=replace(failure, exit_code=1))
-    return stopped.with_event(wall, EventKind.STOP, f"the job saves its state and ends, because {why}", cause="stopped")
 
 
 def delay_s(cluster_state: ClusterState, slot: SlotId) -> float:

@@ -215,6 +215,7 @@ class ControlBridge:
     ) -> None:
         self.wake = wake
         self.leave: Callable[[int, str], None] = _stay  # ends the process
+        self.note_join_problem: Callable[[str], None] = lambda why: None  # for the agent, which tells the leader
         self.feeds = StateSender()  # the joiners that catch up from this worker
         self.request_links = RequestLinks()  # for reading partitioned weights
         self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
@@ -435,7 +436,15 @@ class ControlBridge:
         self.failing_messages.put(message)
 
     def give_way(self, why: str) -> NoReturn:
-        """Exit because this process cannot continue with the other members. The agent starts a replacement."""
+        """Exit because this process cannot continue with the other members. The agent starts a replacement.
+
+        The leader shows `why` to the user, and limits how often this may happen in a row.
+        """
+        self.note_join_problem(why)
+        self.restart(why)
+
+    def restart(self, why: str) -> NoReturn:
+        """Exit so that the agent starts a replacement. Unlike with :meth:`give_way`, the caller limits the attempts."""
         self.leave(EVICTED, why)
         raise AssertionError("the process did not exit")
 
