@@ -3,6 +3,8 @@
 PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again.
 """
 
+import copy
+import pickle
 import random
 
 import numpy as np
@@ -119,6 +121,15 @@ def test_orchs_loader_respects_changes_made_to_a_dataloaders_batch_sampler_after
     plain.batch_sampler.sampler = [3, 3, 5]
     plain.batch_sampler.batch_size = 2
     assert read(alone().loader(plain)) == read(plain) == [[3, 3], [5]]
+
+
+@pytest.mark.parametrize("arguments", [{"batch_size": 4}, {"batch_sampler": [[3, 1], [2]]}, {"sampler": [5, 0]}])
+def test_a_pickled_or_deep_copied_loader_is_a_dataloader_with_the_same_batches(alone, arguments):
+    loader = alone().loader(range(6), **arguments)
+    for duplicate in (pickle.loads(pickle.dumps(loader)), copy.deepcopy(loader)):
+        assert type(duplicate) is DataLoader
+        assert read(duplicate) == read(loader)
+    assert type(copy.copy(loader)) is type(loader)
 
 
 def test_samples_that_are_added_between_two_epochs_are_read(alone):

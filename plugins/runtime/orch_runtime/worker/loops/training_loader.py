@@ -1,5 +1,6 @@
 """The object that ``run.loader`` returns, which replaces a DataLoader and takes the same arguments."""
 
+import functools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -61,6 +62,19 @@ class TrainingLoader:
 
     def __len__(self) -> int:
         return len(self._current())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle and deep-copy this loader as a DataLoader with the same arguments, which is no part of the job."""
+        options = dict(self._options)
+        if "batch_sampler" in options:
+            options |= {"batch_size": 1, "drop_last": False}
+        if "batch_sampler" in options or "sampler" in options or isinstance(self._dataset, IterableDataset):
+            options["shuffle"] = False
+        options["persistent_workers"] = bool(options.get("persistent_workers") and self.num_workers)
+        return functools.partial(DataLoader, **options), (self._dataset,)
+
+    def __copy__(self) -> "TrainingLoader":
+        return TrainingLoader(self._loops, self._dataset, self._options)
 
     def __iter__(self) -> Iterator[Any]:
         if torch.is_grad_enabled():
