@@ -18,6 +18,7 @@ that saves and logs, like rank 0 under torchrun.
 * :mod:`.logged_values` records the numbers that the script logs as metrics of the job.
 * :mod:`.job_setup` gives all workers the same output folders, and the same runs in MLflow or W&B. :mod:`.world_size`
   shows the script the world size that it would have without orch.
+* :mod:`.plain_copies` leaves orch's additions out when the script pickles or copies a framework's objects.
 * :mod:`.main_worker` completes the saves and log calls of a main worker that has died.
 * :mod:`.rank_state` saves a script's variables under `orch torchrun --autosave`, and :mod:`.shard_checksums` computes
   checksums of its tensors. :mod:`.start_values` identifies the values that a resume must not restore.
@@ -41,6 +42,7 @@ from orch_adapters.main_worker.statements import is_behind_own_test, is_repeatin
 from orch_adapters.notices import say
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
+from orch_adapters.plain_copies import MixedIn, Override, StandsIn
 from orch_adapters.process_count import gpus_of_script
 from orch_adapters.rank_state import RankObjects, RankState
 from orch_adapters.script_code import count_as_script, is_own, is_own_module, script_frames
@@ -72,12 +74,15 @@ __all__ = [
     "Generators",
     "Interleaved",
     "MicroBatchLoader",
+    "MixedIn",
     "Outcome",
+    "Override",
     "Patch",
     "Piece",
     "RankObjects",
     "RankState",
     "Snapshot",
+    "StandsIn",
     "Training",
     "Window",
     "WriteTurns",

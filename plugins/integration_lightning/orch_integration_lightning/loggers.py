@@ -53,12 +53,16 @@ def _decide_folder(kind: Any) -> None:
         plain_init(self, *args, **options)
         orch_adapters.settle(self, "_root_dir", "_save_dir", "_name", "_version")
         orch_adapters.claim_folder(self.save_dir)
-        self._orch_name = orch_adapters.name_here(
+        self._version_key = orch_adapters.name_here(
             f"version of {kind.__name__} in {os.path.relpath(self.root_dir or '.')}"
         )
 
+    def next_version(self: Any) -> Any:
+        key = getattr(self, "_version_key", None)  # a logger that was unpickled may have none
+        return plain_next(self) if key is None else orch_adapters.decide(key, plain_next(self))
+
     PATCH.set(kind, "__init__", make)
-    PATCH.set(kind, "_get_next_version", lambda self: orch_adapters.decide(self._orch_name, plain_next(self)))
+    PATCH.set(kind, "_get_next_version", next_version)
 
 
 def _continue_file(writer: Any) -> None:

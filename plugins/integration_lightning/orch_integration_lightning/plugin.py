@@ -13,6 +13,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from orch_core.contracts.errors import NeedsTorchrun
 from orch_core.hookspecs import hookimpl
 from orch_integration_lightning import unsupported_settings
 from orch_runtime.api.patches import Patch
@@ -91,6 +92,8 @@ def adopt(framework: str) -> None:
 
     @functools.wraps(plain_fit)
     def fit(self: Any, *args: Any, **options: Any) -> Any:
+        if not isinstance(self.strategy, OnOrch):
+            raise NeedsTorchrun("a copied or unpickled Trainer cannot train on orch: create a new Trainer")
         given = inspect.getcallargs(plain_fit, self, *args, **options)
         requested = None if given["ckpt_path"] is None else os.fspath(given["ckpt_path"])
         given["ckpt_path"] = orch_adapters.decide("ckpt_path", requested)
@@ -108,13 +111,19 @@ def adopt(framework: str) -> None:
     prediction_writers.adopt(module)
     orch_adapters.watch(kind, "is_global_zero", "global_rank")
     orch_adapters.watch(module.LightningModule, "global_rank")
-    orch_adapters.show_world_size(kind, "world_size", lambda trainer: trainer.strategy.processes)
-    orch_adapters.show_world_size(kind, "num_nodes", lambda trainer: trainer.strategy.nodes)
-    orch_adapters.show_world_size(
-        kind, "num_devices", lambda trainer: trainer.strategy.processes // trainer.strategy.nodes
-    )
+    orch_adapters.show_world_size(kind, "world_size", _processes_of)
+    orch_adapters.show_world_size(kind, "num_nodes", _nodes_of)
+    orch_adapters.show_world_size(kind, "num_devices", lambda trainer: _processes_of(trainer) // _nodes_of(trainer))
     strategy.world_size = property(lambda _: 1, lambda *_: None)
     orch_adapters.show_world_size(strategy, "world_size", lambda instance: instance.processes)
+
+
+def _processes_of(trainer: Any) -> int:
+    return int(getattr(trainer.strategy, "processes", 1))  # a copy of a Trainer has Lightning's own strategy
+
+
+def _nodes_of(trainer: Any) -> int:
+    return int(getattr(trainer.strategy, "nodes", 1))
 
 
 def _count(devices: Any, accelerator: Any, strategy: Any) -> int:

@@ -24,7 +24,7 @@ def adopt(package: Any) -> None:
     def predict(original: Callable[..., Any], trainer: Any, /, *args: Any, **options: Any) -> Any:
         for callback in trainer.callbacks:
             if isinstance(callback, package.callbacks.BasePredictionWriter):
-                _leave_to_main(type(callback).__name__, trainer.strategy.processes)
+                _leave_to_main(type(callback).__name__, getattr(trainer.strategy, "processes", 1))
         return original(trainer, *args, **options)
 
     PATCH.wrap(package.Trainer, "predict", predict)

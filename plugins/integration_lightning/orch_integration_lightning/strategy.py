@@ -1,6 +1,6 @@
 """The Strategy with which a Trainer trains on orch.
 
-The Trainer's own loop runs on every worker, over the placeholders of :mod:`.training_data`. For the first one of an
+The Trainer's own loop runs on every worker, over the placeholders of :mod:`.placeholder`. For the first one of an
 optimizer step, `training_step` runs this worker's passes, forward and backward, and exchanges the gradients. Each
 placeholder then gets the loss, the outputs and the logged values of its batch. Clipping, the optimizer, schedulers and
 callbacks run on every worker as on one process.
@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 import orch_adapters
-from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, curve_name, say
+from orch_adapters import APPEND, EarlierState, MixedIn, Outcome, Override, Piece, Snapshot, Training, curve_name, say
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import (
     device_batches,
@@ -34,9 +34,10 @@ from orch_integration_lightning import (
     unsupported_settings,
 )
 from orch_integration_lightning.logged_curves import LoggedCurves
+from orch_integration_lightning.placeholder import LIGHTNING, MicroBatch, Placeholder
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
-from orch_integration_lightning.training_data import JobEpochs, Placeholder, TrainBatches
+from orch_integration_lightning.training_data import JobEpochs, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import warn_about_result
@@ -46,14 +47,15 @@ PATCH = Patch(
     "lightning.Trainer.fit_loop.{on_advance_end,on_run_end,epoch_loop._results.log}",
     "lightning.Trainer._logger_connector.{log_metrics,on_batch_start}",
     "lightning.pytorch.loggers.Logger.log_metrics",
-    reason="While a Trainer runs, keeps its loop in step with the job, and records the values that it logs.",
+    "lightning.pytorch.callbacks.ModelCheckpoint.file_exists",
+    "lightning.pytorch.plugins.Precision.convert_input",
+    reason="While a Trainer runs, keeps its loop and checkpoints in step with the job, and records what it logs.",
     off="--no-integrations",
 )
 
 OUTPUT = "the output of training_step()"
 STOPS = "trainer.should_stop"
 STATISTICS = "the running statistics of BatchNorm"
-LIGHTNING = ("lightning", "lightning_fabric", "lightning_utilities", "pytorch_lightning")
 BATCH_HOOKS = ("on_train_batch_start", "on_train_batch_end")
 IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes of the module that the Trainer sets
 
@@ -65,10 +67,15 @@ def strategy_of(framework: str) -> Any:
     return type("OrchStrategy", (OnOrch, base), {"__module__": __package__, "framework": framework})
 
 
-class OnOrch:
+class OnOrch(MixedIn):
     """The mixin that turns Lightning's `SingleDeviceStrategy` into `OrchStrategy`. See :func:`strategy_of`."""
 
     strategy_name = "orch"
+    added_attributes = (
+        *("run", "training", "batches", "files", "curves", "devices", "nodes", "continues_other", "step_arguments"),
+        *("_epochs", "_is_training", "_outcomes", "_applied", "_grads", "_replaced", "_in_pass", "_has_statistics"),
+        *("_lock", "_plain_logs"),
+    )
     framework: str
     devices = nodes = 1  # as the script asks for them; the devices are those of all nodes
     continues_other = False  # the script passed a Lightning checkpoint as `ckpt_path`
@@ -97,6 +104,9 @@ class OnOrch:
         self._in_pass = False
         self._has_statistics = False  # of BatchNorm layers, which differ between ranks
         self._lock: int | None = None
+
+    def _plain_state(self) -> Any:
+        return super()._plain_state() | {"_root_device": self.root_device, "world_size": 1}
 
     def _part(self, name: str) -> Any:
         return importlib.import_module(f"{self.framework}.{name}")
@@ -240,7 +250,8 @@ class OnOrch:
     def setup(self, trainer: Any) -> None:
         if trainer.state.fn == "fit":
             unsupported_settings.check(trainer, self.lightning_module)
-            self._replace(self.lightning_module, "_on_before_batch_transfer", self._before_transfer)
+            self._replace(self.lightning_module, "_on_before_batch_transfer", _unless_stand_in)
+            self._replace(self.precision_plugin, "convert_input", _unless_stand_in)
             self.training = Training(self.run, sys._getframe())
             statements = self.training.main_statements
             statements.in_epoch = self._in_epoch
@@ -249,6 +260,9 @@ class OnOrch:
         if trainer.state.fn == "fit":
             unsupported_settings.check_optimizers(self.optimizers)
         self.files = Files(self.run, trainer.checkpoint_callbacks, lambda: self.is_shared)
+        for callback in trainer.checkpoint_callbacks:
+            if hasattr(callback, "file_exists"):  # Lightning's own method asks the main worker, which may be dead
+                self._replace(callback, "file_exists", functools.partial(self.files.exists, callback))
         self.curves = LoggedCurves(self.run, trainer)
         self._replace(trainer.fit_loop.epoch_loop._results, "log", self.curves.log_result)
         self._replace(trainer._logger_connector, "log_metrics", self.curves.log_to_all)
@@ -310,7 +324,7 @@ class OnOrch:
 
     def _replace(self, owner: Any, name: str, method: Callable[..., Any]) -> None:
         """Override the method `name` of `owner` until `teardown`. `method` gets the original as its first argument."""
-        PATCH.set(owner, name, functools.partial(method, getattr(owner, name)))
+        PATCH.set(owner, name, Override(method, getattr(owner, name)))
         self._replaced.append((owner, name))
 
     def _log_metrics(self, number: int, log: Callable[..., None], metrics: Any, step: int | None = None) -> None:
@@ -328,7 +342,9 @@ class OnOrch:
         The Trainer weights logged values by the number of samples, which it cannot infer from a stand-in.
         """
         begin(batch, *args)
-        if isinstance(batch, Placeholder | Row):
+        if isinstance(batch, Placeholder):
+            self._trainer._results.batch_size = batch.orch_micro_batch.size
+        elif isinstance(batch, Row):
             self._trainer._results.batch_size = batch.size
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
@@ -373,22 +389,19 @@ class OnOrch:
 
     # ---------------------------------------------------------------- a step
 
-    def _before_transfer(self, transfer: Callable[..., Any], batch: Any, dataloader_idx: int = 0) -> Any:
-        """Call the module's `on_before_batch_transfer` hook for real batches, and pass stand-ins through unchanged."""
-        return batch if isinstance(batch, Placeholder | Row) else transfer(batch, dataloader_idx)
-
     def batch_to_device(self, batch: Any, device: Any = None, dataloader_idx: int = 0) -> Any:
         if isinstance(batch, Placeholder | Row):
             return batch
         return super().batch_to_device(batch, device, dataloader_idx)  # type: ignore[misc]
 
-    def training_step(self, given: Any, *rest: Any) -> Any:
-        """Return the `training_step` output of the micro-batch that the placeholder `given` stands for.
+    def training_step(self, batch: Any, *rest: Any) -> Any:
+        """Return the `training_step` output of the micro-batch that the placeholder `batch` stands for.
 
         The first call in an optimizer step computes all of its micro-batches, together with the other workers.
         """
-        if not isinstance(given, Placeholder):
+        if not isinstance(batch, Placeholder):
             raise NeedsTorchrun("the Trainer trains on orch with one DataLoader: do not put it into a list or dict")
+        given = batch.orch_micro_batch
         if not given.number:
             self._compute_step(given, rest)
         elif given.size:
@@ -421,13 +434,13 @@ class OnOrch:
                     f"together, so training_step() sees the first value: if it reads that attribute, set it there"
                 )
 
-    def _compute_step(self, given: Placeholder, rest: tuple[Any, ...]) -> None:
+    def _compute_step(self, given: MicroBatch, rest: tuple[Any, ...]) -> None:
         parameters = self.training.session.prepared.parameters
         for parameter in parameters:
             parameter.grad = None
         self._in_pass = True
         try:
-            self._outcomes = self.training.compute(given.batch, functools.partial(self._compute, rest))
+            self._outcomes = self.training.compute(given.step, functools.partial(self._compute, rest))
         finally:
             self._in_pass = False
         if self._has_statistics and not self.run.step_is_skipped:
@@ -506,6 +519,11 @@ class OnOrch:
 
     def remove_checkpoint(self, filepath: Any) -> None:
         self.files.once(lambda: self.checkpoint_io.remove_checkpoint(filepath))
+
+
+def _unless_stand_in(convert: Callable[..., Any], batch: Any, *args: Any, **options: Any) -> Any:
+    """Call `convert` for a real batch, and return a stand-in unchanged."""
+    return batch if isinstance(batch, Placeholder | Row) else convert(batch, *args, **options)
 
 
 def _is_internal(frame: FrameType) -> bool:

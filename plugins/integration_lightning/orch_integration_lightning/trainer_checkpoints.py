@@ -2,18 +2,10 @@
 
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
 from orch_core import Run
 from orch_integration_lightning import provisional_checkpoints
-from orch_runtime.api.patches import Patch
-
-PATCH = Patch(
-    "lightning.pytorch.callbacks.ModelCheckpoint.file_exists",
-    reason="Lets any living worker answer whether a checkpoint's name is taken.",
-    off="--no-integrations",
-)
 
 
 class Files:
@@ -30,8 +22,6 @@ class Files:
         self._is_shared = is_shared
         self._callbacks = [callback for callback in callbacks if hasattr(callback, "dirpath")]
         self._agreed = not self._callbacks
-        for callback in self._callbacks:  # Lightning's own method asks the main worker, which may be dead
-            PATCH.set(callback, "file_exists", partial(self._exists, callback))
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.
@@ -56,9 +46,11 @@ class Files:
         elif self._run.is_main:
             act()
 
-    def _exists(self, callback: Any, path: Any, trainer: Any) -> bool:
+    def exists(self, callback: Any, _plain: Any, filepath: Any, trainer: Any) -> bool:
+        """Return whether a checkpoint's name is taken. This replaces the method `file_exists` of `callback`."""
+
         def look() -> bool:
-            return bool(callback._fs.exists(path)) and not provisional_checkpoints.is_marked(path)
+            return bool(callback._fs.exists(filepath)) and not provisional_checkpoints.is_marked(filepath)
 
         return bool(self._run.once(look)) if self._is_shared() else look()
 

@@ -8,40 +8,20 @@ the whole step.
 import functools
 import math
 from collections.abc import Callable, Generator, Iterator
-from typing import Any, NoReturn
+from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import Training, as_data_loader, is_from_earlier_release
+from orch_adapters import StandsIn, Training, as_data_loader, is_from_earlier_release
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_lightning import device_batches
+from orch_integration_lightning.placeholder import REMEDY, MicroBatch, Placeholder
 
 ENDLESS = 2**48  # batches
 MOST = 2**31 - 1  # epochs, where the script sets no limit
 
 
-class Placeholder:
-    """A stand-in without data that the Trainer's loop and its hooks receive instead of a batch.
-
-    `number` counts within the step. A step in the middle of an epoch has `accumulate_grad_batches` placeholders, by
-    which the loop knows when to call the optimizer. Those beyond the end of a short step are padding, with `size` 0.
-    """
-
-    def __init__(self, batch: Any, number: int, size: int) -> None:
-        self.batch = batch
-        self.number = number
-        self.size = size
-
-    def _refuse(self, *_: Any) -> NoReturn:
-        raise ConfigurationError(
-            "on_train_batch_start() and on_train_batch_end() have no samples on orch, because each worker has others: "
-            "look at them in training_step()"
-        )
-
-    __getitem__ = __iter__ = __len__ = __contains__ = _refuse
-
-
-class TrainBatches:
+class TrainBatches(StandsIn):
     """A replacement for the script's training DataLoader, which yields a :class:`Placeholder` for each batch.
 
     Args:
@@ -97,6 +77,7 @@ class TrainBatches:
                 f"accumulate_grad_batches={self.accumulate}"
             )
         self._open: Generator[Any] | None = None
+        self._newest: MicroBatch | None = None
         self._is_whole = False  # the newest step is its epoch's last one
         self.given = 0  # steps of the present epoch, by the job
 
@@ -158,8 +139,17 @@ class TrainBatches:
                 sizes = [*self._training.sizes[:count], *[0] * (0 if is_last else self.accumulate - count)]
                 for number, size in enumerate(sizes):
                     self._announce(is_last=is_last and number == count - 1)
-                    yield Placeholder(batch, number, size)
+                    self._newest = MicroBatch(batch, number, size)
+                    yield Placeholder(self._newest)
+                    self._warn_of_caught_refusal()
             self._open = None
+
+    def _warn_of_caught_refusal(self) -> None:
+        if self._newest is not None and (user := self._newest.refused_user):
+            self._training.session.warn(
+                f"{user} has tried to use the batch, which has no samples on orch, and the error was caught. So that "
+                f"code has no effect: {REMEDY}"
+            )
 
     def _announce(self, *, is_last: bool) -> None:
         """Set the Trainer's batch limits so that it treats the next batch as the epoch's last exactly if `is_last`.
@@ -177,6 +167,7 @@ class TrainBatches:
 
     def finish(self) -> None:
         """End the loop over an epoch's steps. The Trainer does not ask for a batch after the last one."""
+        self._warn_of_caught_refusal()
         before, self._open = self._open, None
         if before is not None:
             if self._is_whole:

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
 import orch_adapters
-from orch_adapters import Outcome, Training
+from orch_adapters import Outcome, StandsIn, Training
 from orch_integration_lightning import log_replay
 
 BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
@@ -49,36 +49,36 @@ class Row:
         self.outcome = outcome
 
 
-class SharedBatches:
+class SharedBatches(StandsIn):
     """A wrapper around a validation DataLoader that divides its batches among the workers when that is safe."""
 
     def __init__(self, strategy: ValidatingStrategy, loader: Any) -> None:
         self._strategy = strategy
-        self._loader = loader
+        self._plain = loader
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self._plain)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        return getattr(self._plain, name)
 
     def __iter__(self) -> Iterator[Any]:
         if not self._can_be_shared():
-            yield from self._loader
+            yield from self._plain
             return
-        first, *others = islice(self._loader.batch_sampler, self._limit())
-        yield from orch_adapters.load(self._loader, [first])
+        first, *others = islice(self._plain.batch_sampler, self._limit())
+        yield from orch_adapters.load(self._plain, [first])
         package = importlib.import_module(self._strategy.framework)
         ranks = {package.Trainer: RANK_PROPERTIES, package.utilities.rank_zero_only: ("rank",)}
-        outcomes = orch_adapters.share(self._strategy.training, self._loader, others, self._validate, (), ranks)
+        outcomes = orch_adapters.share(self._strategy.training, self._plain, others, self._validate, (), ranks)
         if outcomes is None:
-            yield from orch_adapters.load(self._loader, others)
+            yield from orch_adapters.load(self._plain, others)
         else:
             yield from (Row(len(batch), outcome) for batch, outcome in zip(others, outcomes, strict=True))
 
     def _can_be_shared(self) -> bool:
         strategy = self._strategy
-        loader = self._loader
+        loader = self._plain
         trainer = strategy.lightning_module.trainer
         module = strategy.lightning_module
         if not strategy.is_shared or not strategy.training.shares_evaluations or type(loader) is not DataLoader:

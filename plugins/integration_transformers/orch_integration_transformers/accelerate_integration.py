@@ -8,6 +8,7 @@ the gradient of the whole batch. Any other loop reads all data on each worker.
 import functools
 import os
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -23,7 +24,7 @@ from torch import Tensor
 from torch.utils.data import IterableDataset
 
 import orch_adapters
-from orch_adapters import Patch, adapter_session, is_own_module, say
+from orch_adapters import MixedIn, Patch, adapter_session, is_own_module, say
 from orch_core import Run
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate, version_checks
@@ -145,9 +146,10 @@ def _is_script(frame: FrameType) -> bool:
     return is_own_module(frame.f_globals.get("__name__", ""))
 
 
-class StepsForRanks(AcceleratedScheduler):
+class StepsForRanks(MixedIn, AcceleratedScheduler):
     """A scheduler mixin that steps once per emulated rank, as Accelerate's scheduler does under torchrun."""
 
+    added_attributes = ("ranks",)
     ranks: int
 
     def step(self, *args: Any, **options: Any) -> None:
@@ -159,6 +161,7 @@ class StepsForRanks(AcceleratedScheduler):
 class OnOrch(CountsRanks, Accelerator):
     """The mixin that overrides methods of a script's `Accelerator` to make it train on orch."""
 
+    added_attributes = ("run", "ranks", "loops", "_is_writing", "_began_late")
     run: Run
 
     def _attach(self, run: Run) -> None:
@@ -168,6 +171,10 @@ class OnOrch(CountsRanks, Accelerator):
         self._is_writing = False
         self._began_late = run.step > 0
         self.register_save_state_pre_hook(self._mark_folder)  # before the script's hooks, which may write files
+
+    def _plain_state(self) -> Any:
+        hooks = OrderedDict(item for item in self._save_model_state_pre_hook.items() if item[1] != self._mark_folder)
+        return super()._plain_state() | {"_save_model_state_pre_hook": hooks}
 
     def warn(self, text: str) -> None:
         """Warn about the job's result, on the main worker."""

@@ -17,7 +17,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Sequenti
 from transformers import Trainer, TrainingArguments
 
 import orch_adapters
-from orch_adapters import Outcome, Training
+from orch_adapters import MixedIn, Outcome, Training
 from orch_integration_transformers import trl_token_count
 
 ROWS = "orch's row numbers"
@@ -28,9 +28,10 @@ RANK_ATTRIBUTES = {
 }
 
 
-class Evaluates(Trainer):
+class Evaluates(MixedIn, Trainer):
     """The Trainer mixin that divides evaluation batches among the workers."""
 
+    added_attributes = ("_orch",)
     _orch: Any
     preprocess_logits_for_metrics: Any
 

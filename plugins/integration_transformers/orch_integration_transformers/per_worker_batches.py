@@ -6,7 +6,7 @@ from typing import Any
 from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import IterableDataset
 
-from orch_adapters import Interleaved, is_from_earlier_release, is_own_module, ranks_of, start, world_size_for
+from orch_adapters import Interleaved, MixedIn, is_from_earlier_release, is_own_module, ranks_of, start, world_size_for
 from orch_core.contracts.errors import ConfigurationError
 
 
@@ -26,7 +26,7 @@ def batches_of_ranks(loader: Any, ranks: int, accelerator: Any) -> Interleaved |
     )
 
 
-class CountsRanks:
+class CountsRanks(MixedIn):
     """An Accelerator mixin whose `num_processes` is the emulated world size, but 1 for Accelerate's own code.
 
     Scripts scale schedules and losses by this number. Accelerate would divide data by it, which orch already does.

@@ -17,7 +17,7 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import Generators, Outcome, Piece, Training, as_data_loader, count_tokens, sample_checksum
+from orch_adapters import Generators, Outcome, Piece, StandsIn, Training, as_data_loader, count_tokens, sample_checksum
 from orch_integration_transformers import own_data, trl_token_count, unsupported_settings
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 from orch_runtime.api.training import device_generator_state, set_device_generator_state
@@ -43,7 +43,7 @@ class Placeholder(dict[str, Any]):
         self.is_padding = is_padding
 
 
-class TrainLoader:
+class TrainLoader(StandsIn):
     """A replacement for the Trainer's DataLoader that yields one batch per optimizer step.
 
     Its `len` still counts micro-batches.

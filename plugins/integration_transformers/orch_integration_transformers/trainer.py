@@ -23,7 +23,7 @@ from transformers.trainer_callback import CallbackHandler, TrainerState
 from transformers.trainer_utils import get_last_checkpoint
 
 import orch_adapters
-from orch_adapters import EarlierState, Training, say
+from orch_adapters import EarlierState, MixedIn, Training, say
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, trl_token_count, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
@@ -221,9 +221,10 @@ class Job:
             self.training.session.leave_end_to_main()
 
 
-class Handler(CallbackHandler):
+class Handler(MixedIn, CallbackHandler):
     """A mixin for the Trainer's callback handler, which reports the progress of the Trainer's loop to the job."""
 
+    added_attributes = ("job",)
     job: Job
     callbacks: list[Any]
 
@@ -283,6 +284,7 @@ class Handler(CallbackHandler):
 class ScalesLoss(CountsRanks):
     """A mixin for the Trainer's Accelerator, which weights the loss of each piece."""
 
+    added_attributes = ("steps",)
     steps: Steps
 
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
