@@ -261,7 +261,7 @@ class FailedJoin:
     worker: WorkerId
     reason: str
     count: int = 1  # consecutive failures in this slot; 0 once they no longer count against the slot
-    is_after_training: bool = False  # the members had finished training
+    is_after_training: bool = False  # the slot has had its new attempts at the end of training
 
 
 @dataclass(frozen=True, slots=True)
@@ -529,6 +529,7 @@ class ClusterState:
     nodes: Mapping[str, str] = field(default_factory=dict)  # `Event.node` of the hosts in use
     replaced_hosts: int = 0  # the number of new agents that have taken slots from earlier ones
     failed_joins: tuple[FailedJoin, ...] = ()  # the most recent one of each slot
+    main_waited: tuple[GlobalStep, float] | None = None  # a step, and the seconds of the ended waits for w0 at it
 
     @property
     def reached_step(self) -> GlobalStep:

@@ -90,13 +90,19 @@ agent-forgets-the-verdict: a slot is tried again even if the record of its faile
 gives-up-without-saving: a job that gives up saves its state first
     leader.replacement_limit.give_up: deferred_failure= => failure=
 failed-joins-are-not-counted: a job does not wait forever for a main worker that cannot train with the others
-    leader.failed_joins.take_in: if report.join_problem and => if False and
+    leader.failed_joins.take_in: if reasons else => if False else
 kills-count-as-failed-joins: exits that follow the deaths of other members do not exhaust a slot
-    leader.failed_joins.reset_after_other_losses: if all( => if True or all(
+    leader.failed_joins.reset_after_other_losses: len(disturbing) > (slot in disturbing) => False
 failed-joins-are-never-forgiven: a slot whose worker has trained gets all attempts again
     leader.failed_joins._reset_proven_slots: proven.__contains__ => lambda slot: False
 no-main-worker-for-the-end: a main worker that could not train may still run the end of the script
-    leader.failed_joins.take_in: if trained else cluster_state => if False else cluster_state
+    leader.failed_joins.renew_main_slot: count=0, =>
+each-main-worker-restarts-the-timeout: a job stops waiting for main workers that are all lost before their first step
+    leader.main_worker._waited_s: return waited_s if => return 0.0 if
+late-report-resets-its-own-count: a failed join counts even if the leader has removed the worker before its exit
+    leader.failed_joins.reset_after_other_losses: len(disturbing) > (slot in disturbing) => bool(disturbing)
+false-promise-to-continue: a job that needs its main worker does not say that it continues without it
+    leader.replacement_limit.respond: if not (slot == MAIN and needs_main): => if True:
 exhausted-slot-is-retried-at-once: a slot whose workers cannot train does not keep interrupting the job
     leader.replacement_limit.delay_s: if known is None or => if True or
 

@@ -8,7 +8,6 @@ The job never ends training without waiting for the main worker. If the main wor
 restart from the final checkpoint and run the rest of the script again.
 """
 
-import math
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -78,7 +77,7 @@ def limit_wait(
     limit_s = cluster_state.job.main_timeout_s
     waits = view is not None and (view.awaits_main or (trained and is_missing(cluster_state, view.workers)))
     if not waits or cluster_state.is_ending:
-        return replace_if_changed(cluster_state, main_awaited_at=None), None
+        return _end_wait(cluster_state, wall), None
     if (since := cluster_state.main_awaited_at) is None:
         if not (trained or is_paused(cluster_state, observed)):
             return cluster_state, None
@@ -93,7 +92,7 @@ def limit_wait(
         return replacement_limit.give_up(cluster_state, failure, "no new main worker can start", wall), None
     if not limit_s:
         return cluster_state, None
-    due = min(since, _unreachable_since(cluster_state)) + limit_s
+    due = since + limit_s - _waited_s(cluster_state)
     if wall < due:
         return cluster_state, due
     why = f"no new main worker has joined within {limit_s:g} s (--main-timeout)"
@@ -101,21 +100,22 @@ def limit_wait(
     return replacement_limit.give_up(cluster_state, failure, why, wall), None
 
 
-def _unreachable_since(cluster_state: ClusterState) -> float:
-    """Return the Unix time since which each new main worker has lost its links before the next step, or infinity.
+def _end_wait(cluster_state: ClusterState, wall: float) -> ClusterState:
+    """Record that the job no longer waits for a main worker, and for how long it has waited at the current step."""
+    if cluster_state.main_awaited_at is None:
+        return cluster_state
+    waited_s = _waited_s(cluster_state) + wall - cluster_state.main_awaited_at
+    return replace(cluster_state, main_awaited_at=None, main_waited=(cluster_state.reached_step, waited_s))
 
-    Each such worker ends the wait for a moment, when it joins. The timeout must not start again because of that. A
-    network may heal at any time, so only the timeout limits these attempts, and not their number.
+
+def _waited_s(cluster_state: ClusterState) -> float:
+    """Return for how long the job has waited for earlier main workers that were lost again before the next step.
+
+    That time counts towards the timeout. Otherwise each new main worker would restart the timeout by joining, even if
+    it then became unreachable or ran out of memory every time.
     """
-    assert cluster_state.view is not None
-    removals = [
-        view
-        for view, slots in cluster_state.connectivity_removals
-        if MAIN in slots and view.at_step == cluster_state.view.at_step
-    ]
-    if len(removals) < replacement_limit.ATTEMPTS:
-        return math.inf
-    return cluster_state.started_at + removals[0].at_s
+    step, waited_s = cluster_state.main_waited or (None, 0.0)
+    return waited_s if step == cluster_state.reached_step else 0.0
 
 
 def owes_end(cluster_state: ClusterState) -> bool:

@@ -224,7 +224,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     # leads to.
     new = host_failures.take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, now, wall)
     new = setup_failures.take_in(new, reported_failures(new, observed), observed, wall)
-    new = failed_joins.take_in(new, observed, trained=bool(new.failed_joins) and _all_done(new, observed))
+    new = failed_joins.take_in(new, observed)
     new = main_worker.take_in(decisions.take_in(new, observed), observed)
     # Deaths and new checkpoints come next, because the rules below need to know who is alive and which checkpoint the
     # job can return to.
@@ -275,11 +275,12 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new, loss_at = assign(host_failures.review(new, observed, now, wall), observed, now, wall, trained=trained)
     # Only after `assign` is it known whether the main worker has found a host.
     if trained:
-        new = device_faults.wait_for_main(new, observed, now, wall)
+        new = device_faults.wait_for_main(failed_joins.renew_main_slot(new), observed, now, wall)
     new = fleet_placement.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
     new, main_due = main_worker.limit_wait(new, observed, wall, trained=trained)
-    new = replacement_limit.respond(cluster_state, new, wall)
+    if not trained:
+        new = replacement_limit.respond(cluster_state, new, wall, needs_main=main_worker.is_awaited(new, ()))
     deadlines = (now + at - wall for at in (code_updates.due_at(new), main_due) if at is not None)
     check_times = [at for at in (check_at, loss_at, *deadlines) if at is not None]
     return NextClusterState(
@@ -534,7 +535,7 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
 
 def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
-    cluster_state = failed_joins.record(cluster_state, worker, DIVERGED)
+    cluster_state = failed_joins.record(cluster_state, {worker: DIVERGED})
     return replace(cluster_state, dead=(*cluster_state.dead, worker)).with_event(
         wall, EventKind.EVICT, text, worker, cause="diverged"
     )

@@ -12,12 +12,12 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.event_kinds import EventKind
-from orch_core.contracts.ids import SlotId, slot_and_incarnation, workers_in
+from orch_core.contracts.ids import MAIN, SlotId, slot_and_incarnation, workers_in
 from orch_runtime.protocol.leader import failed_joins
 
 ATTEMPTS = 3
 RETRY_DELAYS_S = (60.0, 300.0)  # in a slot that failed joins have exhausted; the last one repeats
-CONTINUES = "the job continues without"
+WARNING_START = "the job has had to train without"
 
 
 def exhausted(cluster_state: ClusterState) -> dict[SlotId, Failure]:
@@ -32,10 +32,11 @@ def exhausted(cluster_state: ClusterState) -> dict[SlotId, Failure]:
     return {slot: failure for slot, failure in by_slot.items() if slot in cluster_state.wanted_slot_set}
 
 
-def respond(before: ClusterState, after: ClusterState, wall: float) -> ClusterState:
+def respond(before: ClusterState, after: ClusterState, wall: float, *, needs_main: bool) -> ClusterState:
     """Give up if the exhausted slots of `after` leave too few workers, and otherwise report the newly exhausted ones.
 
     `before` is the last committed cluster state, and `after` is the one that the leader is about to commit.
+    `needs_main` is true if training cannot continue without the main worker. Call this only during training.
     """
     failures = exhausted(after)
     if not failures or after.is_ending:
@@ -44,7 +45,8 @@ def respond(before: ClusterState, after: ClusterState, wall: float) -> ClusterSt
     if possible < max(1, after.job.min_workers):
         return give_up(after, next(iter(failures.values())), "too few workers can start", wall)
     for slot in sorted(failures.keys() - exhausted(before).keys()):
-        after = _report_missing(after, slot, failures[slot], wall)
+        if not (slot == MAIN and needs_main):  # the job gives up as soon as the members have paused
+            after = _report_missing(after, slot, failures[slot], wall)
     return after
 
 
@@ -76,7 +78,7 @@ def _describe(count: int, slot: SlotId, reason: str) -> str:
 def _report_missing(cluster_state: ClusterState, slot: SlotId, failure: Failure, wall: float) -> ClusterState:
     """Add an event that says why `slot` stays empty. The first such event also becomes a warning in the summary."""
     reason = failure.message if failure.kind == "join" else f"its new workers fail in their set-up: {failure.message}"
-    text = f"{CONTINUES} {slot}, and tries again at intervals of up to 5 minutes: {reason}"
-    if not any(warning.startswith(CONTINUES) for warning in cluster_state.warnings):
-        cluster_state = replace(cluster_state, warnings=(*cluster_state.warnings, text))
+    if not any(warning.startswith(WARNING_START) for warning in cluster_state.warnings):
+        cluster_state = replace(cluster_state, warnings=(*cluster_state.warnings, f"{WARNING_START} {slot}: {reason}"))
+    text = f"the job continues without {slot}, and tries again at intervals of up to 5 minutes: {reason}"
     return cluster_state.with_event(wall, EventKind.SLOT_EMPTY, text, failure.worker)
