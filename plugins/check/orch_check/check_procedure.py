@@ -18,7 +18,7 @@ from orch_check.reference_check import check_against_reference
 from orch_check.rehearsal import Options, Rehearsal, Runner
 from orch_check.report import NOT_CHECKED, PASSED, Error, Report
 from orch_check.run_errors import FEWEST_STEPS, NETWORK_ERROR, job_error, reference_error
-from orch_check.sandboxed_run import Outcome
+from orch_check.sandboxed_run import Outcome, SandboxError
 from orch_check.stages import TITLES, Stage, Status
 from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, PLAIN, RATE, SAVED, Trace
 
@@ -26,7 +26,10 @@ from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, PLAIN, RATE, 
 def perform(runner: Runner) -> Report:
     """Make all runs of a check, and return its report."""
     report = Report(runner.setup.isolation, reference=runner.setup.reference)
-    report.error = _rehearse(runner, report) or report.error
+    try:
+        report.error = _rehearse(runner, report) or report.error
+    except SandboxError as error:
+        report.error = Error(NOT_CHECKED, str(error), error.output)
     if runner.options.strict and report.exit_code == PASSED and report.not_reached:
         titles = ", ".join(TITLES[stage] for stage in report.not_reached)
         report.error = Error(NOT_CHECKED, f"Incomplete: --strict requires what was not reached: {titles}.")
@@ -61,7 +64,7 @@ def _run_reference(runner: Runner) -> tuple[Outcome, str]:
     steps = options.steps if options.runs_end else options.first_steps
     plain = runner.run(runner.setup.reference, workers=False, steps=steps, chooses_length=not (steps or options.whole))
     trace = plain.traces.get(PLAIN, Trace())
-    lacks_network = not runner.setup.has_network and NETWORK_ERROR.search(plain.output)
+    lacks_network = not runner.setup.has_network and NETWORK_ERROR.search(plain.error)
     if plain.failure and lacks_network and len(trace.steps) > FEWEST_STEPS:
         return _held_before(plain, len(trace.steps)), "it fails without the network: turn off the script's uploads"
     if ENDED_EARLY in trace.facts and (plain.failure or trace.held_at):

@@ -14,6 +14,11 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.api.cli import ProgressLine, unwrap
 
+NO_END = (
+    "the check makes a few steps and leaves out the script's code after training, which could upload or overwrite "
+    "something from this sandbox: add --allow-end if that code is harmless"
+)
+
 
 @click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
 @click.option(
@@ -134,6 +139,8 @@ def command(
         )
         if whole and not chosen.runs_end:
             raise click.UsageError("--whole runs the script's end, which this sandbox cannot contain: add --allow-end")
+        if not chosen.runs_end:
+            click.echo(f"orch: {NO_END}", err=True)
         try:
             result = check_procedure.perform(Runner(setup, chosen, scratch, progress.show))
         finally:

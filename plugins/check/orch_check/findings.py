@@ -3,6 +3,7 @@
 A remedy must be one that the script can use: a script with a framework has no `run` whose methods it could call.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -10,7 +11,7 @@ from typing import Literal
 from orch_check.compare import GRADIENTS, SAMPLES, STEP_COUNT, WEIGHTS, Comparison, Difference
 from orch_check.compare_files import SPREAD
 from orch_check.sandboxed_run import Outcome
-from orch_check.trace_files import FRAMEWORK, LOADED, MAIN, RATE, Trace, successors_of_main
+from orch_check.trace_files import ENDS_ON_MAIN, FRAMEWORK, LOADED, MAIN, RATE, Trace, successors_of_main
 
 Disturbance = Literal["kill", "resume"]
 
@@ -22,6 +23,7 @@ TITLES = {
     "port": "the script is not fully ported from DistributedDataParallel",
 }
 NEW_WORKER = {"kill": "The replacement worker", "resume": "The resumed job"}
+FILE_ERROR = re.compile(r"File(Exists|NotFound)Error|already exists|not empty")  # as when two workers use one path
 ACCEPT = "--accept-shard-dependence"
 TORCHRUN = "`orch torchrun`, which runs the script as torchrun does, and restarts it from its own checkpoints"
 
@@ -88,11 +90,14 @@ def schedule_finding(differences: Sequence[Difference], job: Trace, reference: s
 
 def end_finding(job: Outcome, main: Trace, reference: str) -> Finding:
     """Explain that the undisturbed job has failed after its last step."""
-    cause = (
-        f"The script succeeds under {reference}, but the job fails after its last step: {job.failure}. Several workers "
-        "may have run code that works only once, such as a save that refuses to overwrite."
-    )
-    return Finding("end", cause, _write_once(main), output=job.output)
+    cause = f"The script succeeds under {reference}, but the job fails after its last step: {job.failure}."
+    has_file_error = FILE_ERROR.search(job.error) is not None
+    has_other_failed = job.failed_worker not in ("", MAIN)
+    if ENDS_ON_MAIN not in main.facts and (has_file_error or has_other_failed):
+        cause += " Several workers may have run code that works only once, such as a save that refuses to overwrite."
+        return Finding("end", cause, _write_once(main), output=job.output)
+    remedy = f"Use {TORCHRUN}." if FRAMEWORK in main.facts else ""
+    return Finding("end", f"{cause} The output above shows the error.", remedy, output=job.output)
 
 
 def reference_file_finding(comparison: Comparison, job: Trace, reference: str) -> Finding:

@@ -138,9 +138,14 @@ def choose_isolation(wanted: str, scratch: Path, *, network: bool) -> str:
     )
 
 
+def whole_output(folder: Path) -> str:
+    """Return what the run in `folder` has printed."""
+    return (folder / sandbox.SHARED / OUTPUT).read_text(errors="replace")
+
+
 def last_output(folder: Path) -> str:
     """Return the end of what the run in `folder` has printed."""
-    return "\n".join((folder / sandbox.SHARED / OUTPUT).read_text(errors="replace").splitlines()[-SHOWN_LINES:])
+    return "\n".join(whole_output(folder).splitlines()[-SHOWN_LINES:])
 
 
 def remove(folder: Path) -> None:

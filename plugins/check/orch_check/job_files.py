@@ -30,6 +30,12 @@ def stop_error(shared: Path) -> str:
     return str(failure["message"]) if failure else ""
 
 
+def failed_worker(shared: Path) -> str:
+    """Return the worker whose error has ended the job, or ""."""
+    failure = _summary(shared / SUMMARY).get("failure") or {}
+    return str(failure.get("worker") or "")
+
+
 def warnings(shared: Path) -> list[str]:
     """Return the warnings in the summaries of all runs of the job that have ended."""
     return [text for name in (STOPPED_SUMMARY, SUMMARY) for text in _summary(shared / name).get("warnings", ())]

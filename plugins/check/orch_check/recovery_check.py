@@ -68,9 +68,6 @@ def _check_early_kill(rehearsal: Rehearsal, late: int) -> None:
 
 def _check_resume(rehearsal: Rehearsal) -> None:
     report = rehearsal.report
-    if not rehearsal.options.runs_end:
-        report.mark(Stage.RESUME, Status.NOT_REACHED, "a stop runs the script's end, which needs --allow-end here")
-        return
     if not rehearsal.options.can_resume:
         report.mark(Stage.RESUME, Status.NOT_REACHED, "install orch-core[checkpoint-local]")
         return

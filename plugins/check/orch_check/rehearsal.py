@@ -96,8 +96,12 @@ class Rehearsal:
     @property
     def remedy_for_length(self) -> str:
         """The advice for a stage that lies beyond the rehearsed steps."""
-        if self.options.steps or not self.options.runs_end:
-            return "raise --steps" if HELD_AT_END not in self.reference.facts else "add --allow-end"
+        if HELD_AT_END in self.reference.facts:
+            return "add --allow-end"
+        if not self.options.runs_end:
+            return "raise --steps, or add --allow-end"
+        if self.options.steps:
+            return "raise --steps"
         return "pass arguments for a short run, or add --whole"
 
     def run_disturbed(self, name: str, **orders: Any) -> Outcome:

@@ -163,7 +163,9 @@ def _quote(output: str) -> str:
 
 def _wrap(text: str, label: str) -> str:
     indent = "    " if label else ""
-    return textwrap.fill(text, WIDTH, initial_indent=label, subsequent_indent=indent, break_on_hyphens=False)
+    return textwrap.fill(
+        text, WIDTH, initial_indent=label, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False
+    )
 
 
 def _finite(fields: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -2,17 +2,17 @@
 
 import re
 
-from orch_check import sandbox
+from orch_check.blocked_writes import FILL_CACHE
 from orch_check.findings import TORCHRUN
 from orch_check.report import NOT_CHECKED, SCRIPT_FAILS, Error
 from orch_check.sandboxed_run import Outcome, Setup
 from orch_check.trace_files import FRAMEWORK, HELD_AT_END, MAIN, PLAIN, Trace
 
-HINTS = {
-    sandbox.OVERLAY: "The check gives it no network: if it downloads or streams something, add --allow-network.",
-    sandbox.READ_ONLY: "Here the check lets it write only below the working directory: give it relative output paths.",
-}
-NETWORK_ERROR = re.compile(r"Connect\w*Error|URLError|gaierror|OfflineModeIsEnabled|Network is unreachable")
+NETWORK_ERROR = re.compile(
+    r"Connect\w*Error|URLError|gaierror|OfflineMode|Network is unreachable|Could not resolve host|name resolution"
+)
+#: How Hugging Face's libraries report a model, data set or file that they would have to download.
+UNCACHED_ERROR = re.compile(r"LocalEntryNotFoundError|in the cached files|Couldn't reach '.*' on the Hub")
 FEWEST_STEPS = 3
 
 
@@ -20,10 +20,7 @@ def reference_error(plain: Outcome, setup: Setup) -> Error | None:
     """Return the error of a reference run that has failed or has not trained, or None."""
     trace = plain.traces.get(PLAIN, Trace())
     if plain.failure:
-        may_need_network = not setup.network and (not trace.steps or NETWORK_ERROR.search(plain.output))
-        hint = HINTS.get(setup.isolation, "") if may_need_network or setup.isolation != sandbox.OVERLAY else ""
-        if "No module named 'orch'" in plain.output:
-            hint = "orch's Python package is called orch_core: write `import orch_core as orch`."
+        hint = _hint(plain.error, setup)
         message = f"The script fails under {setup.reference}, so nothing was checked: {plain.failure}. {hint}"
         return Error(SCRIPT_FAILS, message.strip(), plain.output)
     if HELD_AT_END in trace.facts and len(trace.steps) < FEWEST_STEPS:
@@ -58,3 +55,14 @@ def job_error(job: Outcome, setup: Setup) -> Error | None:
         )
         return Error(NOT_CHECKED, message)
     return None
+
+
+def _hint(error: str, setup: Setup) -> str:
+    """Return advice for the `error` of a reference run, or "" if the error shows no cause that the check knows."""
+    if "No module named 'orch'" in error:
+        return "orch's Python package is called orch_core: write `import orch_core as orch`."
+    if UNCACHED_ERROR.search(error):
+        return f"It needs a file that is not in Hugging Face's cache. {FILL_CACHE}"
+    if NETWORK_ERROR.search(error) and not setup.has_network:
+        return "The check gives it no network: let it download its data beforehand, or add --allow-network."
+    return ""

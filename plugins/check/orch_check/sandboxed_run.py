@@ -9,11 +9,23 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from orch_check import job_files, sandbox, written_files
-from orch_check.isolation import POLL_S, Sandbox, last_output, remove
+from orch_check import blocked_writes, error_lines, job_files, sandbox, written_files
+from orch_check.isolation import POLL_S, Sandbox, last_output, remove, whole_output
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
 
 PLACES = {"w0", "w1"}
+
+
+class SandboxError(Exception):
+    """A run has failed because of its sandbox, so it shows nothing about the script.
+
+    Attributes:
+        output: The end of what the run has printed.
+    """
+
+    def __init__(self, message: str, output: str) -> None:
+        super().__init__(message)
+        self.output = output
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +59,16 @@ class Outcome:
     setup_error: str = ""  # of a new worker, before its training loop
     stop_error: str = ""  # with which the job has ended at `orch stop`
     warnings: tuple[str, ...] = ()  # about the job's result
+    error: str = ""  # the messages of the exception with which a run has failed, and of its causes
+    failed_worker: str = ""  # whose error has ended the job
 
 
 def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers: bool, **orders: Any) -> Outcome:
-    """Run the script until the probe holds it or it ends. `orders` are fields of :class:`Instructions`."""
+    """Run the script until the probe holds it or it ends. `orders` are fields of :class:`Instructions`.
+
+    Raises:
+        SandboxError: The sandbox could not be set up, or the run has failed at a write that it has refused.
+    """
     shared = folder / sandbox.SHARED
     shared.mkdir(parents=True)
     instructions = Instructions(str(shared), workers, setup.seed, setup.ranks, **orders)
@@ -65,6 +83,11 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
         with isolated.started(folder, command, environment) as process:
             failure = _follow(process, reader, PLACES if workers else {PLAIN}, setup.timeout_s, progress)
             output = last_output(folder)
+        if failure and not (shared / sandbox.READY).exists():
+            raise SandboxError(f"The check's sandbox could not be set up: {failure}. Try another --isolation.", output)
+        errors = [*error_lines.of_output(whole_output(folder)), failure] if failure else []
+        if message := blocked_writes.explain(errors, setup.isolation, folder):
+            raise SandboxError(message, output)
         warnings = job_files.warnings(shared) + [text for trace in reader.traces.values() for text in trace.warnings]
         return Outcome(
             reader.traces,
@@ -74,6 +97,8 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
             setup_error=job_files.setup_error(shared),
             stop_error=job_files.stop_error(shared),
             warnings=tuple(warnings),
+            error="\n".join(errors),
+            failed_worker=job_files.failed_worker(shared),
         )
     finally:
         remove(folder)

@@ -28,6 +28,7 @@ FRAMEWORK = "framework"  # the script does not call `orch.init()`
 ADAPTIVE_RATE = "adaptive rate"  # a scheduler sets the learning rate by a metric
 ENDED_EARLY = "ended early"  # the probe has asked the loop to end
 OF_ONE_RANK = "of one rank: {}"  # Lightning has not reduced the validation result with this name across the ranks
+ENDS_ON_MAIN = "ends on main"  # only the main worker runs the code after training
 HELD_AT_END = "held at end"  # the probe has kept the code after training from running
 
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that
@@ -49,7 +50,7 @@ class Instructions:
     end_after: int | None = None  # end training early after this many steps
     end_at: Position | None = None  # end training early after this step
     chooses_length: bool = False  # end training early, or hold the script, once the training turns out to be long
-    runs_end: bool = True  # False: hold the script when its training ends
+    runs_end: bool = True  # False: hold the script when its training ends, and end its process after a stop
     detailed_steps: int = FIRST_STEPS  # later steps of a process have one sketch for all parameters
     stop_after: int | None = None  # the main worker asks for `orch stop` after this many steps
     is_resumed: bool = False

@@ -7,8 +7,8 @@ import pytest
 
 from orch_check import check_procedure, report, training_length
 from orch_check.rehearsal import Options
-from orch_check.sandboxed_run import Outcome, Setup
-from orch_check.trace_files import ENDED_EARLY, FRAMEWORK, HELD_AT_END, LOADED, Step, Trace
+from orch_check.sandboxed_run import Outcome, SandboxError, Setup
+from orch_check.trace_files import ENDED_EARLY, ENDS_ON_MAIN, FRAMEWORK, HELD_AT_END, LOADED, Step, Trace
 from orch_check.written_files import Content
 
 LR = "lr of group 0 (optimizer)"
@@ -95,7 +95,7 @@ def test_only_a_strict_check_fails_for_what_was_not_reached(strict, code, verdic
     assert shown["not_reached"] == ["epoch", "save", "end", "files"]
 
 
-def test_without_a_safe_sandbox_no_job_makes_the_last_step_or_is_stopped():
+def test_without_a_safe_sandbox_no_job_makes_the_last_step_but_one_is_stopped_and_resumed():
     held = with_traces(lambda trace: replace(trace.first(8), facts={HELD_AT_END: 8}))
     shown = check(Options(runs_end=False), plain=held)
     assert (shown["exit_code"], shown["orders"]["calm"], shown["orders"]["kill"]["hold_at"]) == (
@@ -103,8 +103,8 @@ def test_without_a_safe_sandbox_no_job_makes_the_last_step_or_is_stopped():
         {"steps": 7},
         (8, 0),
     )
-    assert "resume" not in shown["orders"]
-    assert all("--allow-end" in shown["stages"][stage]["detail"] for stage in ("resume", "end"))
+    assert (shown["orders"]["resume"]["hold_at"], shown["stages"]["resume"]["status"]) == ((8, 0), "verified")
+    assert "--allow-end" in shown["stages"]["end"]["detail"]
 
 
 def test_all_runs_end_where_the_reference_run_was_ended():
@@ -122,7 +122,7 @@ def test_all_runs_end_where_the_reference_run_was_ended():
 )
 def test_the_script_is_not_blamed_for_an_end_that_the_check_has_broken(facts, output, code):
     with_facts = with_traces(lambda trace: replace(trace, facts=facts))
-    shown = check(plain=lambda outcome: replace(with_facts(outcome), failure=FAILURE, output=output))
+    shown = check(plain=lambda outcome: replace(with_facts(outcome), failure=FAILURE, error=output))
     assert shown["exit_code"] == code
     assert "end" in shown["not_reached"]
 
@@ -154,6 +154,45 @@ def test_a_fault_is_found_and_a_framework_script_gets_no_remedy_of_the_training_
     assert (shown["exit_code"], kinds(shown)) == (1, [kind])
     assert words in shown["text"]
     assert "run." not in shown["findings"][0]["remedy"]
+
+
+@pytest.mark.parametrize("run", ["plain", "calm", "kill", "resume"])
+def test_a_write_that_the_sandbox_refuses_in_any_run_is_no_finding(run):
+    def refuse(outcome):
+        raise SandboxError("it cannot redirect /scratch/out", "OSError")
+
+    shown = check(**{run: refuse})
+    assert (shown["exit_code"], kinds(shown), shown["error"]["message"]) == (2, [], "it cannot redirect /scratch/out")
+
+
+@pytest.mark.parametrize(
+    ("error", "hint"),
+    [
+        ("MemoryError", ""),
+        ("urllib.error.URLError: <urlopen error [Errno -3]>", "--allow-network"),
+        ("OfflineModeIsEnabled: Cannot reach it\nLocalEntryNotFoundError: An error happened", "fill the cache"),
+    ],
+)
+def test_a_hint_appears_only_if_it_fits_the_error(error, hint):
+    shown = check(plain=lambda _: Outcome({}, FAILURE, "an earlier ConnectionError", error=error))
+    given = shown["error"]["message"].partition(f"{FAILURE}.")[2]
+    assert (shown["exit_code"], bool(given), hint in given) == (3, bool(hint), True)
+    assert ("--allow-network" in given) == (hint == "--allow-network")
+
+
+@pytest.mark.parametrize(
+    ("worker", "error", "facts", "blames_several"),
+    [
+        ("w0.1", "FileExistsError: final", {}, True),
+        ("w1.1", "AssertionError", {}, True),
+        ("w0.1", "TypeError: cannot pickle a lock", {}, False),
+        ("w0.1", "FileNotFoundError: best.ckpt", {ENDS_ON_MAIN: 36}, False),
+    ],
+)
+def test_several_workers_are_blamed_for_a_failed_end_only_if_that_fits(worker, error, facts, blames_several):
+    with_facts = with_traces(lambda trace: replace(trace, facts=trace.facts | facts))
+    shown = check(calm=lambda job: replace(with_facts(job), failure=FAILURE, error=error, failed_worker=worker))
+    assert (kinds(shown), "Several workers" in shown["findings"][0]["cause"]) == (["end"], blames_several)
 
 
 def test_a_learning_rate_is_compared_after_the_weights_have_drifted_apart():

@@ -91,7 +91,20 @@ def test_a_long_training_is_ended_early_and_every_stage_is_verified(check):
 def test_the_end_is_not_reached_where_it_could_harm(check, option):
     report = check(option, LOOP, "short")
     assert (*result(report), report["verdict"], report["files"]) == (0, [], "passed_in_part", [])
-    assert {"end", "resume"} <= {*report["not_reached"]}
+    assert "end" in report["not_reached"]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    "loop",
+    ["own", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("trainer", "lightning", "accelerate"))],
+)
+def test_without_a_safe_sandbox_a_stop_and_a_resume_are_verified_but_the_scripts_end_never_runs(check, tmp_path, loop):
+    words = [SCRIPTS / "marks_its_end.py"] if loop == "own" else [SCRIPTS / "frameworks.py", loop]
+    report = check("--isolation=none", *words, tmp_path / "end")
+    assert (*result(report), report["stages"]["resume"]["status"], report["warnings"]) == (0, [], "verified", [])
+    assert not [note for note in report["not_compared"] if "stopped job" in note]
+    assert not (tmp_path / "end").exists()
 
 
 @pytest.mark.live
@@ -239,6 +252,15 @@ def test_the_examples_pass(check, name, kinds):
 
 
 @pytest.mark.live
+@pytest.mark.thorough
+def test_the_script_of_the_readme_passes_without_a_caveat(check, tmp_path):
+    source = re.search(r"```python\n(# train.py\n.*?)```", (EXAMPLES.parent / "README.md").read_text(), re.DOTALL)[1]
+    (tmp_path / "train.py").write_text(source)
+    report = check(tmp_path / "train.py")
+    assert (report["verdict"], report["warnings"]) == ("passed", [])
+
+
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("mistake", "code", "text"),
     [
@@ -272,6 +294,7 @@ def test_a_mutant_of_orch_is_found(check, name):
     assert result(report) == (1, [kind])
     (finding,) = report["findings"]
     assert evidence in f"{finding['differences']} {finding['output']}"
+    assert ("Several workers" in finding["cause"]) == (name == "final-save")
 
 
 @pytest.mark.live

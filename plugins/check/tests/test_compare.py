@@ -324,6 +324,6 @@ def test_rounding_excuses_nothing_after_a_kill_if_the_jobs_had_equal_bits_before
 
 
 def test_import_orch_gets_a_hint_at_the_name_of_the_package():
-    failed = Outcome({}, "it ended with exit code 1", "ModuleNotFoundError: No module named 'orch'")
+    failed = Outcome({}, "it ended with exit code 1", error="ModuleNotFoundError: No module named 'orch'")
     result = performed([failed])
     assert "import orch_core as orch" in report.as_json(result)

@@ -1,6 +1,7 @@
 """A run can read the user's files, and changes nothing of theirs. These scripts do not import torch."""
 
 import contextlib
+import re
 import socket
 import textwrap
 import time
@@ -103,6 +104,45 @@ def test_the_users_sitecustomize_still_runs(run, project, monkeypatch):
     (project / "sitecustomize.py").write_text("print('customized')")
     monkeypatch.setenv("PYTHONPATH", str(project))
     assert run("", NONE).output.split() == ["customized"] * 2  # in the sandbox's own process, and in the script's
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        "open(path, 'w')",
+        "os.makedirs(path + '/below')",
+        "subprocess.run(f'echo > \"{path}\"', shell=True, check=True)",
+        "subprocess.run(['touch', path], check=True)",
+    ],
+    ids=["open", "makedirs", "shell", "program"],
+)
+def test_a_write_that_the_sandbox_refuses_is_named(run, project, write):
+    path = project.parent / "new"
+    with pytest.raises(sandboxed_run.SandboxError, match=re.escape(f"cannot redirect a write to {path},")):
+        run(f"import os, subprocess; path = {str(path)!r}; {write}", READ_ONLY)
+
+
+def test_a_refused_download_gets_the_advice_to_fill_the_cache(run, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(tmp_path / "hf"))
+    with pytest.raises(sandboxed_run.SandboxError, match="fill the cache"):
+        run("import os; os.makedirs(os.environ['HF_HOME'] + '/hub/models--new')", READ_ONLY)
+
+
+@pytest.mark.parametrize("earlier", ["print(error)", "traceback.print_exc()"])
+def test_a_refused_write_that_the_script_has_survived_does_not_excuse_a_later_error(run, project, earlier):
+    source = f"""
+        import traceback
+        try:
+            open({str(project / "new")!r}, "w")
+        except OSError as error:
+            {earlier}
+        raise MemoryError
+    """
+    assert run(source, READ_ONLY).error.splitlines()[0] == "MemoryError"
+
+
+def test_a_permission_that_the_script_lacks_anyway_is_not_blamed_on_the_sandbox(run):
+    assert "PermissionError" in run("import subprocess; subprocess.run('out/model')", READ_ONLY).error
 
 
 def test_a_script_that_hangs_is_ended(run):

@@ -9,6 +9,7 @@ from typing import Any
 
 from orch_check import training_length
 from orch_check.probe import reference_ranks
+from orch_check.probe.imports import IMPORTS
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.probe.training_end import TrainingEnd
 from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, STOP_REQUEST, Instructions, Position
@@ -33,12 +34,16 @@ class Interventions:
         self._end = TrainingEnd()
         self._step_limit = instructions.steps
         self._is_ending = False
+        self._exits_at_stop = instructions.stop_after is not None and not instructions.runs_end
+        self._is_exiting = False
         self._first_step_at: float | None = None
 
     def attach_frameworks(self) -> None:
         self._end.attach()
         if not self._instructions.runs_end:
             self._end.guard(self._hold_at_end, lambda: self._recorder.steps)
+        if self._exits_at_stop:
+            runtime.report_stop(IMPORTS, self._exit_stopped)
 
     def attach(self, torch: Any) -> None:
         """Register the hooks, once torch has been imported."""
@@ -91,9 +96,17 @@ class Interventions:
             time.sleep(POLL_S)
 
     def _hold_at_end(self) -> None:
-        if process_name():
+        if self._exits_at_stop and runtime.is_stopped():
+            self._exit_stopped()
+        elif process_name():
             self._recorder.note(HELD_AT_END)
             self._hold()
+
+    def _exit_stopped(self) -> None:
+        """Let a stopped job end as usual, but without the rest of the script, so that the check can resume it."""
+        if not self._is_exiting:  # the exit ends training, which calls `_hold_at_end`
+            self._is_exiting = True
+            runtime.exit_script()
 
     def _hold(self) -> None:
         self._recorder.note_hold()

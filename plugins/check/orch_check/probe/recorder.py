@@ -110,7 +110,11 @@ class Recorder:
         PATCH.wrap(module, "save_file", self._note_save)
 
     def _note_save(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        original(*args, **kwargs)
+        try:
+            original(*args, **kwargs)
+        except Exception as error:
+            _add_reason(error, args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename")))
+            raise
         if self.steps:
             self.note(SAVED)
 
@@ -175,6 +179,20 @@ def process_name() -> str:
     if rank is not None:
         return f"rank{rank}" if rank else PLAIN
     return PLAIN if os.environ.get(FIRST_PID) == str(os.getpid()) else ""
+
+
+def _add_reason(error: Exception, target: object) -> None:
+    """Add a note with the path and the system's error to a failed save, because native writers leave out either."""
+    if not (isinstance(target, str | os.PathLike) and os.path.isdir(os.path.dirname(target) or ".")):
+        return
+    is_new = not os.path.lexists(target)
+    try:
+        with runtime.unobserved_files():
+            os.close(os.open(target, os.O_WRONLY | os.O_NONBLOCK | (os.O_CREAT | os.O_EXCL if is_new else 0)))
+            if is_new:
+                os.unlink(target)
+    except OSError as reason:
+        error.add_note(str(reason))
 
 
 def _parameters(optimizer: Any) -> list[Any]:

@@ -3,13 +3,11 @@
 import contextlib
 import os
 import shutil
-from collections import deque
 from pathlib import Path
 
-from orch_check.sandbox import ROOT
+from orch_check.sandbox import ROOT, likely_outputs, partial_copy
+from orch_check.sandbox.partial_copy import Part
 
-MOST_ENTRIES = 5000  # files and folders beyond this many are links
-LARGEST_COPY = 1 << 20
 CACHES = ("TMPDIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "MPLCONFIGDIR")
 
 
@@ -27,30 +25,22 @@ def enter(folder: Path) -> None:
     for name in CACHES:
         (folder / name).mkdir()
         os.environ[name] = str(folder / name)
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
-    home = Path(os.environ.get("HF_HOME") or cache / "huggingface")
-    for name, default in (("HF_DATASETS_CACHE", "datasets"), ("HF_MODULES_CACHE", "modules")):
-        _copy(Path(os.environ.get(name) or home / default).absolute(), folder / name, folder.parent)
+    for name, cache in likely_outputs.hugging_face_caches().items():
+        _copy(cache, folder / name, folder.parent)
         os.environ[name] = str(folder / name)
     os.chdir(inside)
     os.environ["PWD"] = str(inside)
 
 
 def _copy(source: Path, target: Path, scratch: Path) -> None:
-    """Copy a tree breadth first, without the folder `scratch`, which contains the copy."""
+    """Make a partial copy of a tree, without the folder `scratch`, which contains the copy."""
     target.mkdir(parents=True)
-    waiting = deque([(source, target)])
-    count = 0
-    while waiting:
-        old, new = waiting.popleft()
-        with contextlib.suppress(PermissionError, FileNotFoundError):
-            for entry in old.iterdir():
-                count += 1
-                copies = count <= MOST_ENTRIES and entry != scratch and os.access(entry, os.R_OK)
-                if copies and entry.is_dir() and not entry.is_symlink():
-                    (new / entry.name).mkdir()
-                    waiting.append((entry, new / entry.name))
-                elif copies and entry.is_file() and entry.stat().st_size <= LARGEST_COPY:
-                    shutil.copy2(entry, new / entry.name)
-                else:
-                    (new / entry.name).symlink_to(entry)
+    for entry, part in partial_copy.select(source, partial_copy.MOST_ENTRIES, [scratch]):
+        new = target / entry.relative_to(source)
+        if part is Part.FOLDER:
+            new.mkdir()
+        elif part is Part.COPY:
+            with contextlib.suppress(FileNotFoundError):  # a running program has deleted it
+                shutil.copy2(entry, new)
+        else:
+            new.symlink_to(entry)

@@ -1,8 +1,11 @@
 """A copy-on-write view of the whole file system, in a mount namespace, by default with loopback networking only.
 
 One overlay on / would hide all other mounts, and a user namespace may not do that. So the new root is put together:
-each folder without mounts below it gets an overlay, and each other folder is rebuilt from its entries. What cannot
-have an overlay is mounted read-only, so a write fails rather than reaching the user's file.
+each folder without mounts below it gets an overlay, and each other folder is rebuilt from its entries.
+
+Only file systems of known types become layers of an overlay. Some cluster file systems accept the mount and then crash
+the kernel, so a trial would not do. Any other is mounted read-only, and partial copies cover the folders in which the
+script will probably write. A write elsewhere fails rather than reaching the user's file.
 """
 
 import contextlib
@@ -12,26 +15,24 @@ import re
 import shutil
 import socket
 import struct
-import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from orch_check.sandbox import COVERED, LAYERS, ROOT, SHARED
+from orch_check.sandbox import COVERED, LAYERS, ROOT, SHARED, likely_outputs, partial_copy
 from orch_check.sandbox.libc import call
+from orch_check.sandbox.mounts import MS_BIND, MS_PRIVATE, MS_REC, MountTable, bind_read_only, mount
+from orch_check.sandbox.partial_copy import Part
 
 CLONE_NEWNS = 0x20000
 CLONE_NEWUSER = 0x10000000
 CLONE_NEWNET = 0x40000000
-MS_RDONLY = 1
-MS_REMOUNT = 32
-MS_BIND = 0x1000
-MS_REC = 0x4000
-MS_PRIVATE = 0x40000
-LOCKED_FLAGS = os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC  # a remount must repeat them; they equal their MS_ flags
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
+UPPER_TYPES = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs"})  # may store an overlay's changes
+LOWER_TYPES = UPPER_TYPES | {"overlay", "nfs", "nfs4", "squashfs", "erofs"}  # may lie below an overlay
 KERNEL = (Path("/dev"), Path("/proc"), Path("/sys"))  # passed through
 SHARED_MEMORY = Path("/dev/shm")
+ORIGINALS = Path("/.orch-originals")  # in the sandbox: the folders that partial copies hide, for their large files
 LARGEST_COPY = 16 << 20  # bytes of a file in a rebuilt output folder; other files in rebuilt folders are read-only
 
 
@@ -42,47 +43,59 @@ def enter(folder: Path, command: Sequence[str], *, network: bool) -> None:
         OSError: The system does not allow the namespaces or mounts.
     """
     cwd = Path.cwd()
+    outputs = likely_outputs.find(command, folder.parent)
     in_user_namespace = _unshare(CLONE_NEWNS | (0 if network else CLONE_NEWNET))
     if not network:
         with socket.socket() as control:
             fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
-    _mount(None, Path("/"), None, MS_REC | MS_PRIVATE)
-    view = _View(folder, _likely_outputs(command), ",userxattr" if in_user_namespace else "")
+    mount(None, Path("/"), None, MS_REC | MS_PRIVATE)
+    view = _View(folder, outputs, in_user_namespace=in_user_namespace)
     view.build()
     os.chroot(view.root)
     os.chdir(cwd)
 
 
 class _View:
-    """The builder of the sandbox's root directory: a copy-on-write mirror of the file system, in `folder`/root."""
+    """The builder of the sandbox's root directory: a copy-on-write mirror of the file system, in `folder`/root.
 
-    def __init__(self, folder: Path, outputs: Sequence[Path], options: str) -> None:
+    `outputs` has the folders in which the script will probably write, as :func:`likely_outputs.find` returns them.
+    """
+
+    def __init__(self, folder: Path, outputs: Mapping[Path, int], *, in_user_namespace: bool) -> None:
         self.root = folder / ROOT
         self._folder = folder
         self._outputs = outputs
-        self._options = options
+        self._in_user_namespace = in_user_namespace
+        self._left_out = {folder.parent, *likely_outputs.INSTALLATION}
         self._layers = folder / LAYERS
         self._count = 0
-        self._mounts = _mount_points()
+        self._mounts = MountTable()
 
     def build(self) -> None:
         (self._folder / COVERED).mkdir()
-        self._choose_storage()
+        self._layers.mkdir()
+        if not self._can_store_changes():
+            mount(Path("tmpfs"), self._layers, "tmpfs", 0)
+            self._try_overlay()
         self._mirror(Path("/"))
         if SHARED_MEMORY.is_dir() and not SHARED_MEMORY.is_symlink():
             self._cover(SHARED_MEMORY)
-        _mount(self._folder / SHARED, self._inside(self._folder / SHARED), None, MS_BIND)
+        mount(self._folder / SHARED, self._inside(self._folder / SHARED), None, MS_BIND)
 
-    def _choose_storage(self) -> None:
-        """Store changes in memory if the disk's file system cannot be an upper layer, as with NFS and overlays."""
-        trial = self._folder / "trial"
-        trial.mkdir()
-        self._layers.mkdir()
+    def _can_store_changes(self) -> bool:
+        """Return whether the disk of the run's folder can hold upper layers. NFS and overlays cannot."""
+        if self._mounts.type_of(self._folder) not in UPPER_TYPES:
+            return False
         try:
-            self._overlay(self._folder, trial)
+            self._try_overlay()
         except OSError:
-            _mount(Path("tmpfs"), self._layers, "tmpfs", 0)
-            self._overlay(self._folder, trial)
+            return False
+        return True
+
+    def _try_overlay(self) -> None:
+        """Mount an overlay of empty folders. Raises OSError."""
+        lower, upper, target = (self._new_folder(name) for name in ("lower", "upper", "trial"))
+        self._overlay(lower, upper, target)
 
     def _mirror(self, source: Path) -> None:
         target = self._inside(source)
@@ -93,12 +106,12 @@ class _View:
                 shutil.copy2(source, target)
             else:
                 target.touch()
-                _bind_read_only(source, target)
+                bind_read_only(source, target)
         elif source.is_dir():
             target.mkdir()
             if source in KERNEL:
-                _mount(source, target, None, MS_BIND | MS_REC)
-            elif source == Path("/") or any(source in mount.parents for mount in self._mounts):
+                mount(source, target, None, MS_BIND | MS_REC)
+            elif source == Path("/") or any(source in point.parents for point in self._mounts.points):
                 for entry in source.iterdir():
                     with contextlib.suppress(PermissionError, FileNotFoundError):  # the script cannot read it either
                         self._mirror(entry)
@@ -106,27 +119,104 @@ class _View:
                 self._cover(source)
 
     def _cover(self, source: Path) -> None:
-        try:
-            self._overlay(source, self._inside(source))
-        except OSError:
-            _bind_read_only(source, self._inside(source))
+        """Show the folder `source`, which has no mounts below it, so that no write can reach it."""
+        outputs = {folder: entries for folder, entries in self._outputs.items() if folder.is_relative_to(source)}
+        if source.parent == Path.cwd() and os.access(source, os.W_OK) and source not in self._left_out:
+            outputs.setdefault(source, likely_outputs.FEW_ENTRIES)
+        if self._mounts.type_of(source) in LOWER_TYPES:
+            upper = self._new_layer("upper", source)
+            with contextlib.suppress(OSError):
+                if self._in_user_namespace:
+                    self._copy_up(outputs, source, upper)
+                self._overlay(source, upper, self._inside(source))
+                return
+        bind_read_only(source, self._inside(source))
+        self._cover_with_copies(outputs)
 
-    def _overlay(self, source: Path, target: Path) -> None:
+    def _copy_up(self, outputs: Mapping[Path, int], source: Path, upper: Path) -> None:
+        """Put those output folders and small files into the layer `upper` that the kernel cannot copy there itself.
+
+        A user namespace has ids only for the user and the primary group. A write fails with EOVERFLOW if the file or
+        any folder above it belongs to another, such as a project's group.
+        """
+        unmapped = {int(Path(f"/proc/sys/kernel/overflow{kind}").read_text()) for kind in ("uid", "gid")}
+        for output, most_entries in outputs.items():
+            (upper / output.relative_to(source)).mkdir(parents=True, exist_ok=True)
+            if not (most_entries and _is_listed(output)):
+                continue
+            for entry, part in partial_copy.select(output, most_entries, self._left_out):
+                with contextlib.suppress(FileNotFoundError, PermissionError):
+                    status = entry.lstat()
+                    if entry.is_symlink() or unmapped.isdisjoint((status.st_uid, status.st_gid)):
+                        continue
+                    new = upper / entry.relative_to(source)
+                    if entry.is_dir():
+                        new.mkdir(parents=True, exist_ok=True)
+                    elif part is Part.COPY and os.access(entry, os.W_OK):
+                        new.parent.mkdir(parents=True, exist_ok=True)
+                        shutil.copy2(entry, new)
+
+    def _cover_with_copies(self, outputs: Mapping[Path, int]) -> None:
+        """Mount a partial copy on each of `outputs`, unless an equally large copy of a folder above has entered it."""
+        entered: dict[Path, int] = {}
+        for output, most_entries in sorted(outputs.items()):
+            if most_entries > entered.get(output, 0) and _is_listed(output):
+                entered |= dict.fromkeys(self._cover_with_copy(output, most_entries), most_entries)
+
+    def _cover_with_copy(self, source: Path, most_entries: int) -> list[Path]:
+        """Mount a partial copy on the folder `source`, and return the subfolders that the copy has entered.
+
+        Large files are links, which the script can replace or delete. Other folders are mounts, so they keep their
+        real paths.
+        """
+        layer = self._new_layer("copy", source)
+        originals = ORIGINALS / layer.name
+        self._inside(originals).mkdir(parents=True)
+        bind_read_only(source, self._inside(originals))
+        mount(layer, self._inside(source), None, MS_BIND)
+        entered = []
+        for entry, part in partial_copy.select(source, most_entries, self._left_out):
+            new = self._inside(entry)
+            with contextlib.suppress(FileNotFoundError, PermissionError):
+                if entry.is_symlink():
+                    new.symlink_to(entry.readlink())
+                elif part is Part.COPY:
+                    shutil.copy2(entry, new)
+                elif part is Part.FOLDER:
+                    new.mkdir()
+                    entered.append(entry)
+                elif entry.is_dir():
+                    new.mkdir()
+                    bind_read_only(entry, new)
+                else:
+                    new.symlink_to(originals / entry.relative_to(source))
+        return entered
+
+    def _overlay(self, lower: Path, upper: Path, target: Path) -> None:
+        layers = {"lowerdir": lower, "upperdir": upper, "workdir": self._new_folder("work")}
+        options = [name + "=" + re.sub(r"([\\,:])", r"\\\1", str(path)) for name, path in layers.items()]
+        options += ["userxattr"] if self._in_user_namespace else []
+        mount(Path("overlay"), target, "overlay", 0, ",".join(options))
+
+    def _new_layer(self, kind: str, covered: Path) -> Path:
+        """Create a folder for the script's changes to the folder `covered`, where the check will look for files."""
+        layer = self._new_folder(kind)
+        (self._folder / COVERED / layer.name).symlink_to(covered)
+        return layer
+
+    def _new_folder(self, kind: str) -> Path:
         self._count += 1
-        upper = self._layers / f"upper{self._count}"
-        work = self._layers / f"work{self._count}"
-        upper.mkdir()
-        work.mkdir()
-        (self._folder / COVERED / upper.name).symlink_to(source)
-        for output in self._outputs:
-            if output.is_relative_to(source):  # the kernel cannot copy up folders whose owner has no id in here
-                (upper / output.relative_to(source)).mkdir(parents=True, exist_ok=True)
-        lower, changes, scratch = (re.sub(r"([\\,:])", r"\\\1", str(path)) for path in (source, upper, work))
-        options = f"lowerdir={lower},upperdir={changes},workdir={scratch}{self._options}"
-        _mount(Path("overlay"), target, "overlay", 0, options)
+        folder = self._layers / f"{kind}{self._count}"
+        folder.mkdir()
+        return folder
 
     def _inside(self, path: Path) -> Path:
         return self.root / path.relative_to("/")
+
+
+def _is_listed(output: Path) -> bool:
+    """Return whether to prepare the entries of an output folder. Only the working directory may have any number."""
+    return partial_copy.can_list(output) or (output == Path.cwd() and os.access(output, os.R_OK))
 
 
 def _unshare(flags: int) -> bool:
@@ -140,28 +230,3 @@ def _unshare(flags: int) -> bool:
     for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
         Path("/proc/self", name).write_text(text)
     return True
-
-
-def _likely_outputs(command: Sequence[str]) -> list[Path]:
-    """Return the existing folders in which the script will probably write."""
-    words = [word.rpartition("=")[2] for word in (*command, *os.environ.values())]
-    paths = [Path(os.path.realpath(word)) for word in (".", tempfile.gettempdir(), *words) if len(word) < 256]
-    return [next(folder for folder in (path, *path.parents) if os.path.isdir(folder)) for path in paths]
-
-
-def _mount_points() -> list[Path]:
-    fields = (line.split()[4] for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
-    return [Path(os.fsdecode(re.sub(rb"\\(\d{3})", lambda code: bytes([int(code[1], 8)]), field))) for field in fields]
-
-
-def _bind_read_only(source: Path, target: Path) -> None:
-    _mount(source, target, None, MS_BIND)
-    try:
-        _mount(None, target, None, MS_REMOUNT | MS_BIND | MS_RDONLY | os.statvfs(target).f_flag & LOCKED_FLAGS)
-    except OSError as error:  # a plain OSError, which no caller ignores: the files would be writable
-        raise OSError(f"{source} cannot be made read-only: {error}") from error
-
-
-def _mount(source: Path | None, target: Path, kind: str | None, flags: int, options: str = "") -> None:
-    device = None if source is None else bytes(source)
-    call("mount", device, bytes(target), None if kind is None else kind.encode(), flags, os.fsencode(options))

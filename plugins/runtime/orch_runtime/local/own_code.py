@@ -8,7 +8,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 PREFIX = "orch_"  # of the packages of orch and of its plugins
-PACKAGES = frozenset({"orch_core", "orch_runtime", "orch_adapters", "orch_streams", "orch_testing", "orch_replay"})
+PACKAGES = frozenset(
+    {"orch_core", "orch_runtime", "orch_adapters", "orch_streams", "orch_testing", "orch_check", "orch_replay"}
+)
 _FOLDERS = tuple(f"{os.path.dirname(spec.origin)}/" for spec in map(find_spec, PACKAGES) if spec and spec.origin)
 
 
