@@ -94,7 +94,7 @@ class Saved:
             return False
         if self._copy is None or isinstance(self.value, Tensor | np.ndarray):
             return True
-        return all(map(operator.is_, _items(self.value), _items(self._copy)))
+        return _has_same_items(self.value, self._copy)
 
     @property
     def before(self) -> Any:
@@ -404,6 +404,15 @@ def _sample_bits(tensor: Tensor) -> Tensor:
 
 def _bytes_in(value: Tensor | np.ndarray) -> int:
     return value.nbytes if isinstance(value, np.ndarray) else value.numel() * value.element_size()
+
+
+def _has_same_items(collection: Any, backup: Any) -> bool:
+    """Return whether a collection has the items of its equally long `backup`. Only keys may be equal copies."""
+    if isinstance(collection, set):  # a copy of a set may iterate in another order
+        return bool(collection == backup)
+    if isinstance(collection, dict) and collection.keys() != backup.keys():
+        return False
+    return all(map(operator.is_, _items(collection), _items(backup)))
 
 
 def _items(collection: Any) -> Iterable[Any]:
