@@ -748,3 +748,26 @@ def test_a_backup_that_the_script_made_when_the_job_stopped_early_is_never_repla
     run_end(job, code, step=3, is_stopped=True)
     run_end(job, code, step=9, is_stopped=False)
     assert (torch.load("model.bak"), torch.load("model.pt")) == ("original", 9)
+
+
+@pytest.mark.parametrize(
+    ("steps", "named"),
+    [
+        (["a0.png", "a1.png", ""], "later files in ./"),
+        (["a0.png", "a1.png", "a2.png"], "a2.png and later files in ./"),
+        (["best.bin", ""], "later versions of best.bin"),
+        (["net18.bin", ""], "later versions of net18.bin and later files in ./"),
+        (["last.bin", "last.bin", ""], "last.bin"),
+    ],
+    ids=["series", "killed in a write", "single", "single with a number", "overwritten"],
+)
+def test_a_new_main_worker_does_not_call_the_finished_files_of_its_predecessor_incomplete(job, steps, named):
+    with job.worker(is_killed=True, is_adapted=False):
+        for name in steps:
+            job.train()
+            if name:
+                Path(name).write_bytes(b"data")
+    with job.worker(is_adapted=False):
+        job.train()
+    [warning] = job.warnings
+    assert f"what it writes to {named} may be incomplete" in warning

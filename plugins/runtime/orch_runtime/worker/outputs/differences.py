@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from orch_core.contracts.ids import MAIN
@@ -23,6 +23,7 @@ NAMED_LENGTH = 300
 FEW = 2
 SETUP_MINUTES = 10
 OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
+NUMBER = re.compile(r"\d+")
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 
 
@@ -36,15 +37,25 @@ def listed(paths: Iterable[str]) -> str:
     return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
 
 
-def with_series(paths: Collection[str]) -> str:
-    """Format `paths` as a list for a message.
+def at_risk(record: OutputRecord, paths: Collection[str]) -> str:
+    """List for a message what may be missing or cut off because the only writer of `paths` has been away.
 
-    A numbered name such as `out/epoch3.pt` suggests that more files will follow. The text then ends with "and later
-    files in out/".
+    A file that was written once and closed is complete, so only a later version of it can be missing. Several such
+    files whose names differ only in numbers are a series, and are not named. A numbered name such as `out/epoch3.pt`
+    suggests that more files will follow, so the text then ends with "later files in out/".
     """
+    uses = {path: record.use_of(path) for path in paths}
+    complete = [path for path, use in uses.items() if use & (Use.CLOSED | Use.REOPENED | Use.LOG) == Use.CLOSED]
+    series = Counter(NUMBER.sub("0", path) for path in complete)
+    single = [path for path in complete if series[NUMBER.sub("0", path)] == 1]
     numbered = (re.fullmatch(r"(.*/)?[^/]*\d[^/]*(/\D*)?", shown(path)) for path in paths)
     folders = sorted({match[1] or "./" for match in numbered if match})[:NAMED]
-    return listed(paths) + (f" and later files in {', '.join(folders)}" if folders else "")
+    parts = [
+        listed(uses.keys() - complete),
+        f"later versions of {listed(single)}" if single else "",
+        f"later files in {', '.join(folders)}" if folders else "",
+    ]
+    return " and ".join(filter(None, parts))
 
 
 def is_library_cache(record: OutputRecord, path: str) -> bool:
@@ -147,7 +158,7 @@ def _with_rank_zero(path: str, rank: str) -> Iterator[str]:
 
     Each occurrence of the number `rank` in `path` is tried in turn.
     """
-    for match in re.finditer(r"\d+", path):
+    for match in NUMBER.finditer(path):
         if match[0].lstrip("0") == rank:
             yield from (path[: match.start()] + zero + path[match.end() :] for zero in {"0", "0" * len(match[0])})
 

@@ -44,6 +44,8 @@ class Use(IntFlag):
     REWRITTEN = auto()  # a log that training itself truncates from time to time
     CREATED_AT_STOP = auto()  # a folder created after a stop, by end-of-epoch code that the resumed job runs again
     MOVED_IN_SETUP = auto()  # the new name of something that is older than the job
+    CLOSED = auto()  # an UNWATCHED file that the main worker had closed when a later step began
+    REOPENED = auto()  # written again after it was CLOSED
 
 
 class Provisional(NamedTuple):

@@ -349,6 +349,7 @@ class ScriptOutputs:
                 self._end_setup()
             else:
                 self._flush()
+                self._training.note_closed()
                 if self._block is None or self._block.present is None:
                     self._keeper.put_back()
                 if self._block is not None and self._position.step() in CHECKED_STEPS:
@@ -445,7 +446,7 @@ class ScriptOutputs:
             return ""
         self._record.refresh()
         paths = differences.main_only_files(self._record, Use.UNWATCHED if unwatched else Use.DIRECT)
-        return differences.with_series(paths) if unwatched else listed(paths)
+        return differences.at_risk(self._record, paths) if unwatched else listed(paths)
 
     def _end_setup(self) -> None:
         self._writers.find()

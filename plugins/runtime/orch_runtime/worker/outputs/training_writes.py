@@ -55,6 +55,7 @@ class TrainingWrites:
         self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
         self.manner = Use.DIRECT | Use.UNWATCHED
         self.stopped_epoch = StoppedEpoch(record, writers, warn)
+        self._unclosed: set[str] = set()  # the files that the main worker has written since the last step began
         self._unopened_logs = {
             path for path, use in self.earlier.items() if use & (Use.HELD | Use.LOG) and Use.REWRITTEN not in use
         }
@@ -124,6 +125,12 @@ class TrainingWrites:
                     self.stopped_epoch.note(path, sizes[path])
                     self._add(path, Use.LOG | Use.HELD | self.manner)
 
+    def note_closed(self) -> None:
+        """Record which of the main worker's new files it has closed, so that its death can no longer cut them off."""
+        for path in self._unclosed - self._writers.sizes.keys():
+            self._record.add(path, Use.CLOSED)
+        self._unclosed.clear()
+
     def _in_training(self, event: FileEvent) -> Use:
         path = event.path
         if event.operation is Operation.APPEND and not event.is_descriptor:
@@ -154,4 +161,8 @@ class TrainingWrites:
                 self._block.note_log(self._position.step())
             if self._block.present is not None:
                 use &= ~Use.UNWATCHED
+            elif Use.CLOSED in self._record.use_of(path):
+                use |= Use.REOPENED
+            else:
+                self._unclosed.add(path)
         self._record.add(path, use | Use.WRITTEN)
