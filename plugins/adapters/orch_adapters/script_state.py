@@ -41,6 +41,7 @@ class ScriptState:
         self._objects = objects
         self._initial: dict[Path, tuple[Any, int]] = {}  # a fingerprint, and the id of the value
         self._set_up: dict[Path, Any] = {}  # fingerprints of what was created since, when the present loop began
+        self._holds = 0
         self._held: Snapshot | None = None
         self._lost: list[Path] = []
         self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
@@ -104,8 +105,14 @@ class ScriptState:
         joins during the step needs these older values, because it runs the step from its beginning.
         """
         self._held = Snapshot(self._objects)
+        self._holds += 1
         self._arrived = None
         return self._held
+
+    @property
+    def hold_number(self) -> int | None:
+        """A number that identifies the snapshot of :meth:`hold`, or None if no snapshot is held."""
+        return None if self._held is None else self._holds
 
     def release(self) -> None:
         self._held = None

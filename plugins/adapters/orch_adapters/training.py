@@ -105,7 +105,7 @@ class Training:
         self.layout = StepLayout(run, ranks_of(run))
         self.objects = ScriptObjects(scopes_of(frame))
         self.state = ScriptState(self.objects)
-        self.reports = MissedReports(self.session)
+        self.reports = MissedReports(self.session, self.state)
         self._indirect_state = IndirectState(self.objects)
         self.main_statements = MainStatements(self.session, self.objects, self.state)
         self.histories = LostHistories(self.session, self.objects)

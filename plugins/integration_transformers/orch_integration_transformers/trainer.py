@@ -83,6 +83,7 @@ class Job:
     """The orch side of one `Trainer.train` call: the job's epoch loop, which advances alongside the Trainer's."""
 
     loader: TrainLoader
+    history: History
 
     def __init__(self, trainer: Any, training: Training, steps: Steps, *, continues_other: bool) -> None:
         self._trainer = trainer
@@ -95,6 +96,10 @@ class Job:
         self.has_begun = self.is_writing = self.is_padding = self.is_exhausted = False
         self.evaluation: Any = None
 
+    def start_clock(self) -> None:
+        """Begin to measure the training time, as the Trainer has just done."""
+        self.history = History(self._trainer)
+
     def begin(self) -> None:
         """Start the job, after the Trainer and the callbacks have created everything."""
         trainer = self._trainer
@@ -106,7 +111,7 @@ class Job:
         run.prepare(
             *(param for group in optimizer.param_groups for param in group["params"] if id(param) not in model_ids)
         )
-        run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=History(trainer))
+        run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=self.history)
         if "train" in getattr(trainer, "_metrics", ()):
             run.keep(collected=EarlierState(functools.partial(trl_token_count.load_earlier, trainer)))
         statements = self.training.main_statements
@@ -229,6 +234,7 @@ class Handler(MixedIn, CallbackHandler):
     callbacks: list[Any]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        self.job.start_clock()
         as_other = functools.partial(_as_rank, state, is_main=False)
         with contextlib.ExitStack() as undo:
             for callback in self.callbacks:
@@ -385,9 +391,26 @@ class OnOrch(Evaluates):
     def _track_num_input_tokens(self, inputs: Any) -> None:
         """Do nothing: the passes count the tokens."""
 
-    def _finalize_training(self, *args: Any, **options: Any) -> Any:
+    def _maybe_log_save_evaluate(
+        self,
+        tr_loss: Any,
+        grad_norm: Any,
+        model: Any,
+        trial: Any,
+        epoch: int,
+        ignore_keys_for_eval: Any,
+        start_time: float,
+        **options: Any,
+    ) -> Any:
+        """Log, save and evaluate, with speeds that refer to the job's training time instead of this process's."""
+        start_time = self._orch.history.start_time
+        return super()._maybe_log_save_evaluate(
+            tr_loss, grad_norm, model, trial, epoch, ignore_keys_for_eval, start_time, **options
+        )
+
+    def _finalize_training(self, trial: Any, num_train_samples: int, start_time: float) -> Any:
         self._orch.end()
-        return super()._finalize_training(*args, **options)
+        return super()._finalize_training(trial, num_train_samples, self._orch.history.start_time)
 
     # ---------------------------------------------------------------- what only one process does
 

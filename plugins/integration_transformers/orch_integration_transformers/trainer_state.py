@@ -1,5 +1,6 @@
 """Wrappers that expose the Trainer's state through `state_dict`, for new workers and orch's checkpoints."""
 
+import time
 from collections.abc import Mapping
 from typing import Any
 
@@ -61,9 +62,13 @@ class Callbacks:
 
 
 class History:
-    """The Trainer's log history, token and FLOP totals, and stored callback states.
+    """The Trainer's log history, training time, token and FLOP totals, and stored callback states.
 
     They may differ slightly between workers, for example in timings. orch reads them only to send or save a state.
+
+    Attributes:
+        start_time: The Unix time at which training would have begun without the pauses between the job's runs. The
+            Trainer divides the steps of all runs by the time since then.
     """
 
     changes_in_passes = False
@@ -71,13 +76,16 @@ class History:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self.start_time = time.time()
 
     def state_dict(self) -> dict[str, Any]:
         state = self._trainer.state
         counted = {name: getattr(state, name) for name in COUNTED}
-        return {"log": state.log_history, "counted": counted}
+        return {"log": state.log_history, "counted": counted, "trained_s": time.time() - self.start_time}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         trainer = self._trainer
         trainer.state.log_history[:] = saved["log"]
         vars(trainer.state).update(saved["counted"])
+        if "trained_s" in saved:  # checkpoints of release 0.1.4 and earlier lack it
+            self.start_time = time.time() - saved["trained_s"]

@@ -23,13 +23,15 @@ METHODS = {
     "training_step": "model inputs num_items_in_batch",
     "prediction_step": "model inputs prediction_loss_only ignore_keys",
     "_save_checkpoint": "model trial",
+    "_maybe_log_save_evaluate": "tr_loss grad_norm model trial epoch ignore_keys_for_eval start_time",
+    "_finalize_training": "trial num_train_samples start_time",
 }
 #: Those and further methods, each of which the Trainer itself must call.
 CALLED = (
     "_run_epoch get_batch_samples training_step prediction_step _save_checkpoint get_train_dataloader _evaluate "
     "get_total_train_batch_size floating_point_ops _track_num_input_tokens _finalize_training _get_num_items_in_batch "
     "_prepare_inputs _init_training_state _load_from_checkpoint _load_optimizer_and_scheduler _load_rng_state "
-    "_load_best_model _save"
+    "_load_best_model _save _maybe_log_save_evaluate"
 )
 ATTRIBUTES = "_tr_loss _total_loss_scalar _globalstep_last_logged _train_batch_size current_flos is_in_train"
 OF_ACCELERATE = (

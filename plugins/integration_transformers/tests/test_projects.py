@@ -1,5 +1,6 @@
 """The files that scripts for Accelerate and the Trainer leave after kills, compared with those of plain Python."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -136,3 +137,11 @@ def test_a_library_log_deleted_at_restart_is_restored_and_gets_the_values_of_mis
     assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
     assert "training waits" not in ended.output
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))
+
+
+def test_a_main_worker_that_joins_at_the_end_sends_its_own_evaluation_and_reports_the_whole_training_time(tmp_path):
+    ended = run_project(tmp_path, LOOP.with_stem("late_main"), kills="w0@step-5")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert (tmp_path / "evaluations.log").read_text().split() == ["4", "8", "8"]
+    first, last = (float((tmp_path / f"step-{step}").read_text()) for step in (1, 8))
+    assert json.loads((tmp_path / "out/train_results.json").read_text())["train_runtime"] > last - first

@@ -1,13 +1,14 @@
 """A buffer of metrics for experiment trackers, so that none are lost or sent twice when the sending worker dies."""
 
 import zlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 from orch_adapters import object_changes
 from orch_adapters.main_worker.journal import Duty, journal_of
+from orch_adapters.script_state import ScriptState
 from orch_runtime.api.training import AdapterSession
 
 MOST = 10_000  # reports; older ones are dropped
@@ -21,6 +22,9 @@ class MissedReports:
     so that a replacement can send them. The copies are dropped once the main worker takes part in a later step, because
     it must have sent them by then.
 
+    A report is identified by its step, its names, and the number of earlier reports with both. These numbers are part
+    of the state too, because a worker that joins between two such reports would take the second for the first.
+
     Attributes:
         deliver: A function that sends one set of metrics to the trackers. The framework's adapter sets it.
     """
@@ -28,12 +32,17 @@ class MissedReports:
     changes_in_passes = False
     may_differ = True
 
-    def __init__(self, session: AdapterSession) -> None:
+    def __init__(self, session: AdapterSession, script: ScriptState) -> None:
+        self._script = script
         self._session = session
         self._journal = journal_of(session)
         self.deliver: Callable[[Any], None] = lambda report: None
         self._reports: deque[tuple[Duty, Any]] = deque(maxlen=MOST)
         self._has_loaded_state = False
+        self._counted_at = -1  # the step of `_counts`
+        self._counts = Counter[str]()
+        self._hold_number: int | None = None  # of the script's snapshot at the newest report
+        self._counts_at_hold: dict[str, int] = {}
 
     @contextmanager
     def sending(self, report: Any, names: Iterable[object]) -> Iterator[bool]:
@@ -61,10 +70,22 @@ class MissedReports:
         """
         self.catch_up()
         is_before_passes = self._session.is_before_exchange
-        duty = self._journal.next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
+        duty = self._next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
         if object_changes.can_send(report, REPORT_BYTES):
             self._reports.append((duty, object_changes.detached(report)))
         return duty
+
+    def _next_duty(self, label: str) -> Duty:
+        step = self._session.steps_applied
+        if step != self._counted_at:
+            self._counted_at = step
+            self._counts = Counter()
+            self._counts_at_hold = {}
+        if self._script.hold_number != self._hold_number:
+            self._hold_number = self._script.hold_number
+            self._counts_at_hold = dict(self._counts)
+        self._counts[label] += 1
+        return Duty(step, f"{label} {self._counts[label]}")
 
     def after_exchange(self) -> None:
         if self._session.main_worker is not None:
@@ -84,8 +105,14 @@ class MissedReports:
                 self._journal.complete(duty)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"due": [(*duty, report) for duty, report in self._reports]}
+        # A worker that gets the script's variables from a snapshot makes the reports since that snapshot again.
+        is_held = self._hold_number is not None and self._hold_number == self._script.hold_number
+        counts = dict(self._counts_at_hold if is_held else self._counts)
+        return {"due": [(*duty, report) for duty, report in self._reports], "counted": (self._counted_at, counts)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._reports = deque(((Duty(step, name), report) for step, name, report in state.get("due", ())), MOST)
         self._has_loaded_state = True
+        self._counted_at, counts = state.get("counted", (-1, {}))
+        self._counts = Counter(counts)
+        self._counts_at_hold = dict(counts)
