@@ -60,9 +60,10 @@ def test_the_suggested_torchrun_command_has_the_process_count_that_the_framework
     assert "--nnodes 1 --nproc-per-node 3 " in torchrun_hint.for_job(job(cluster=ClusterSpec("slurm", per_host=8)), 3)
 
 
-def test_the_error_for_a_script_that_calls_orch_init_explains_why_torchrun_is_not_suggested():
+def test_the_error_for_a_script_that_calls_orch_init_mentions_torchrun_only_if_the_script_needs_it():
     refusals.note_init()
-    assert message_for(lambda: throw(LoopError("no"))) == f"no. {refusals.NO_COMMAND}"
+    assert message_for(lambda: throw(LoopError("no"))) == "no"
+    assert message_for(lambda: throw(NeedsTorchrun("no"))) == f"no. {refusals.NO_COMMAND}"
 
 
 def test_orch_torchrun_is_also_suggested_when_the_leader_reports_diverged_workers():

@@ -299,9 +299,10 @@ def test_a_failure_message_ends_with_the_step_shard_samples_and_log_path(tmp_pat
     assert "Traceback ...\n  File x\n" in text
 
 
-def test_a_configuration_error_is_a_sentence_without_a_traceback(tmp_path):
-    failure = Failure("w1.1", "configuration", "12 samples over 5 shards", "Traceback ...", exit_code=2)
-    assert failure_text(failure, tmp_path / "none") == "orch: w1.1: 12 samples over 5 shards\n"
+def test_a_configuration_error_is_a_sentence_with_only_the_scripts_line(tmp_path):
+    failure = Failure("w1.1", "configuration", "12 samples over 5 shards", '  File "train.py", line 3', exit_code=2)
+    text = failure_text(failure, tmp_path / "none")
+    assert text == '\n  File "train.py", line 3\n\norch: w1.1: 12 samples over 5 shards\n'
 
 
 @pytest.mark.parametrize("width", [20, 40, 110])

@@ -28,7 +28,15 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import CodeVersion
-from orch_runtime.local import code_archive, installed_program, local_ranks, setenv_race, stack_dumps, step_journal
+from orch_runtime.local import (
+    code_archive,
+    error_report,
+    installed_program,
+    local_ranks,
+    setenv_race,
+    stack_dumps,
+    step_journal,
+)
 from orch_runtime.local import lifeline as lifelines
 from orch_runtime.local.crash_note import write_join_problem
 from orch_runtime.local.own_code import PACKAGES
@@ -265,7 +273,7 @@ def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], N
             setting.worker, "configuration" if code == 2 else "orch", reason, exit_code=code, at=time.time()
         )
         script_errors.write_failure(setting.folder, failure)
-        os.write(2, f"orch: {reason}\n".encode(errors="backslashreplace"))
+        os.write(2, error_report.with_heading(setting.process, f"orch: {reason}").encode(errors="backslashreplace"))
     flush()
     os._exit(code)
 
@@ -331,7 +339,7 @@ def _fail(setting: WorkerSettings, control: Control, session: Session, error: Ba
         script_errors.write_failure(setting.folder, failure)
     if isinstance(error, SystemExit) and isinstance(error.code, str):
         print(error.code, file=sys.stderr)
-    print(script_errors.shown(failure), file=sys.stderr, flush=True)
+    print(error_report.with_heading(setting.process, script_errors.shown(failure)), end="", file=sys.stderr, flush=True)
     session.save_before_failing(error, lambda: control.fail(failure))
     time.sleep(FLUSH_S)
     return failure.exit_code

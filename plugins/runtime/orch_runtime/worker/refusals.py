@@ -61,14 +61,15 @@ def is_refusal(error: BaseException) -> bool:
 def way_out(error: BaseException, spec: JobSpec, *, is_distributed: bool) -> str:
     """Return advice for a script that orch cannot train: the `orch torchrun` command that runs it unchanged.
 
-    If the script calls ``orch.init()``, no such command exists, and the advice explains that.
+    If the script calls ``orch.init()``, no such command exists. The result is then empty, unless the script was
+    written for torchrun and its user may therefore think of that command.
 
     The command uses the number of processes that the script demands, or else the value of ``--per-worker-batches``.
     `is_distributed` says whether the script was written for several processes. If it was not, the default is one
     process, because more would change the batch size or train separate models.
     """
     if _script.calls_init:
-        return NO_COMMAND
+        return NO_COMMAND if is_distributed else ""
     asked = (error.processes if isinstance(error, NeedsTorchrun) else 0) or _script.processes
     command = torchrun_hint.for_job(spec, asked or spec.per_worker_batches or (0 if is_distributed else 1))
     return f"To run the script unchanged: {command}"

@@ -1,5 +1,6 @@
 """Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
 
+import linecache
 import logging
 import os
 import re
@@ -30,6 +31,8 @@ _WANTS_GROUP = re.compile(r"process group has not been initialized|init_process_
 _SHAPE_ERRORS = re.compile(r"Expected hidden|is invalid for input of size|must match the size of tensor")
 # A folder called orch, such as a clone of the repository, is imported as an empty package.
 _WRONG_PACKAGE = re.compile(r"No module named 'orch'|module 'orch' has no attribute 'init'")
+_ASSIGNS_PREPARED = re.compile(r"[\w.,() ]+=\s*(\w+\.)*run\.prepare\(")
+WITHOUT_TRACEBACK = ("configuration", "drift", "guard")  # the kinds of failure that orch itself has found
 _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
 
 logger = logging.getLogger(__name__)
@@ -57,6 +60,8 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
     text = str(error)
     if isinstance(error, ImportError | AttributeError) and _WRONG_PACKAGE.match(text):
         yield "orch: orch's Python package is called orch_core: write `import orch_core as orch`"
+    if isinstance(error, TypeError | AttributeError) and "NoneType" in text:
+        yield from _hints_for_none(error)
     if isinstance(error, ValueError) and "more than 1 value per channel" in text:
         yield (
             f"orch: BatchNorm sees one shard at a time (the batch is cut into {where.shards} shards), and this one has "
@@ -101,6 +106,17 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
         )
 
 
+def _hints_for_none(error: BaseException) -> Iterator[str]:
+    """Yield a hint if a script that has failed on a None has assigned the result of ``run.prepare``."""
+    files = {frame.filename for frame in traceback.extract_tb(error.__traceback__) if not _ours(frame.filename)}
+    lines = (line for file in files if "site-packages" not in file for line in linecache.getlines(file))
+    if refusals.calls_init() and any(map(_ASSIGNS_PREPARED.match, lines)):
+        yield (
+            "orch: run.prepare() returns None, because orch wraps nothing: write `run.prepare(model, optimizer)` "
+            "without an assignment, and keep using your own objects"
+        )
+
+
 def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings, at: float) -> Failure:
     """Build the failure report for an exception, to be sent to the leader and written to a file."""
     message = _sentence(error)
@@ -109,12 +125,13 @@ def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings,
         shard = None if error.shard is None else Shard(error.shard)
         return Failure(setting.worker, "guard", message, "", step, shard, error.samples, at=at, remedy=error.remedy)
     if (is_distributed := _is_for_torchrun(error)) or refusals.is_refusal(error):
-        message = f"{message.removesuffix('.')}. {refusals.way_out(error, setting.spec, is_distributed=is_distributed)}"
+        way_out = refusals.way_out(error, setting.spec, is_distributed=is_distributed)
+        message = f"{message.removesuffix('.')}. {way_out}" if way_out else message
     return Failure(
         worker=setting.worker,
         kind=_kind(error),
         message=message,
-        traceback=_script_line(error) if isinstance(error, ConfigurationError) else user_traceback(error),
+        traceback=_script_line(error) if _kind(error) in WITHOUT_TRACEBACK else user_traceback(error),
         step=where.step,
         shard=where.shard,
         samples=where.samples,
@@ -160,7 +177,7 @@ def user_traceback(error: BaseException) -> str:
 
 def shown(failure: Failure) -> str:
     """Return the text that a worker prints for a failure."""
-    if failure.kind in ("configuration", "guard"):
+    if failure.kind in WITHOUT_TRACEBACK:
         return f"orch: {failure.message}" + (f"\n{failure.traceback}" if failure.traceback else "")
     return failure.traceback or failure.message
 

@@ -30,6 +30,7 @@ from orch_core.filesystem import is_full
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.frontend.output import large_job_messages
+from orch_runtime.frontend.output.error_reports import ErrorReports
 from orch_runtime.frontend.output.lost_speed import LostSpeedNotice
 from orch_runtime.frontend.output.progress_line import ProgressLine
 from orch_runtime.frontend.output.repeated_tracebacks import RepeatedTracebacks
@@ -94,6 +95,7 @@ class Display:
         self._closing = False
         self._final_text = ""
         self._tracebacks = None if is_collected else RepeatedTracebacks()  # collected output becomes the logs
+        self._reports = None if is_collected else ErrorReports()
         self._thread = threading.Thread(target=self._run, name="display", daemon=True)
 
     # ---------------------------------------------------------------------------------- called by the agent
@@ -169,15 +171,30 @@ class Display:
             news = []
             if snapshot is not None:
                 news = self._formatter.new_messages(snapshot) + self._lost_speed.messages(snapshot, time.monotonic())
-            self._write(output, left_out, [*news, *messages])
+            self._write(self._filtered(output, snapshot), left_out, [*news, *messages])
             if closing and not (self._output or self._messages or self._offered):
+                if self._reports is not None:
+                    self._write(self._reports.remaining(self._final_text), {}, ())
                 self._line.clear()
                 self._own.write(self._final_text)
                 return
             if snapshot is not None:
                 self._draw(snapshot)
 
-    def _write(self, output: Iterable[tuple[str, str]], left_out: Mapping[str, int], messages: Sequence[str]) -> None:
+    def _filtered(self, output: Iterable[tuple[str, str]], snapshot: JobSnapshot | None) -> list[tuple[str, str]]:
+        """Return the workers' `output` without repeated errors, and with the error reports that are due now."""
+        if self._reports is None or self._tracebacks is None:
+            return [*output]
+        now = time.monotonic()
+        kept = [
+            (worker, self._tracebacks.shorten(worker, self._reports.take_from(worker, text, now), now))
+            for worker, text in output
+        ]
+        if not self._closing:  # otherwise the closing text may show them
+            kept += self._reports.due(None if snapshot is None else snapshot.cluster_state, now)
+        return [(worker, text) for worker, text in kept if text]
+
+    def _write(self, output: Sequence[tuple[str, str]], left_out: Mapping[str, int], messages: Sequence[str]) -> None:
         lines = [f"orch: {text}\n" for text in messages]
         lines += [
             f"orch: {n} lines of {worker} were left out here; the whole output is in {self._log(worker)}\n"
@@ -188,8 +205,6 @@ class Display:
         self._line.clear()
         self._own.write("".join(lines))
         for worker, text in output:
-            if self._tracebacks is not None:
-                text = self._tracebacks.shorten(worker, text, time.monotonic())
             prefix = f"{short_id(worker)} | "
             self._out.write(prefix + text[:-1].replace("\n", f"\n{prefix}") + text[-1:])
 
@@ -407,6 +422,10 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     }[summary.status]
     first = f", the first after {summary.first_step_s:.1f} s" if summary.first_step_s is not None else ""
     rows = [("job", f"{summary.job} {how} after {summary.wall_s:.1f} s")]
+    if summary.status is JobStatus.FAILED and summary.first_step_s is None and summary.steps <= summary.resumed_at:
+        # Without a step, the figures would all be zero, and would only push the error off the screen.
+        warnings = [("WARNING", clean(text)) for text in summary.warnings]
+        return render([*rows, *warnings, ("folder", str(folder))], width)
     resumed = f", from step {summary.resumed_at} on" if summary.resumed_at else ""
     rows.append(("steps", f"{summary.steps}{resumed}{first}, {summary.steps_per_s:.1f} steps/s"))
     if traits_of(summary.mode).chooses_samples:
@@ -484,7 +503,7 @@ def failure_text(failure: Failure, log: Path) -> str:
         return f"orch: {_one_line(failure.message)}\n"
     lines = []
     traceback = _clean_lines(failure.traceback).strip("\n")
-    if traceback and failure.kind != "configuration":
+    if traceback:
         lines += ["", traceback, ""]
     elif failure.kind == "exit" and (tail := _last_lines(log)):
         lines += ["", *tail, ""]
