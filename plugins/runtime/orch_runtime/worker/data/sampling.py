@@ -7,10 +7,12 @@ its own generator.
 If a sampler has a ``set_epoch`` method, orch calls it. The order of such a sampler must depend only on the epoch.
 """
 
+import sys
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from operator import length_hint
 from typing import Any, Protocol
 
@@ -19,10 +21,20 @@ import torch
 from torch.utils.data import BatchSampler
 from torch.utils.data.distributed import DistributedSampler
 
+from orch_core import cgroups
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_runtime.protocol.sharding.sample_order import batch_from, batches_in, epoch_order
 from orch_runtime.worker.internals import split_by_rank
 from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
+
+BYTES_PER_SAMPLE = 40  # for an int in a list
+# A sampler that exceeds both of these limits without stating such a length counts as endless.
+ENDLESS_SAMPLES = 10_000_000
+ENDLESS_PASSES = 20  # over the data set
+TOO_LONG = (
+    "but orch lists all samples of an epoch in memory, so that any worker can take over any batch: let the sampler end "
+    "after one epoch, as with num_samples=len(dataset), and repeat it with run.epochs(steps=N)"
+)
 
 
 class BatchOrder(Protocol):
@@ -168,9 +180,9 @@ class Sampling:
     def order(self, seed: int, epoch: int) -> ReadingOrder:
         """Return the order in which `epoch` reads the samples. Raises ConfigurationError if they make no batch."""
         if self.batch_sampler is not None:
-            return self._batched(_drawn(self.batch_sampler, seed, epoch))
+            return self._batched(_drawn(self.batch_sampler, seed, epoch, self.length, yields_batches=True))
         if self.sampler is not None:
-            samples: Any = _drawn(self.sampler, seed, epoch)
+            samples: Any = _drawn(self.sampler, seed, epoch, self.length)
             crc = checksum(samples, self.subset)
         else:
             samples = epoch_order(seed, epoch, self.length, shuffle=self.shuffle)
@@ -201,10 +213,11 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
 
 
 @split_by_rank.as_zero()
-def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
+def _drawn(sampler: Iterable[Any], seed: int, epoch: int, length: int, *, yields_batches: bool = False) -> list[Any]:
     """Seed `sampler` from `seed` and `epoch`, and return all of its items as a list.
 
-    The global random generators are restored afterwards.
+    The global random generators are restored afterwards. `length` is the length of the data set. Raises
+    ConfigurationError if the sampler is endless, or too long for a list.
     """
     value = seed_of("sampler", seed, epoch)
     with Generators.now():
@@ -214,7 +227,36 @@ def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
                 generator.manual_seed(value)
             if callable(set_epoch := getattr(part, "set_epoch", None)):
                 set_epoch(epoch)
-        return list(sampler)
+        return _listed(sampler, length, yields_batches=yields_batches)
+
+
+def _listed(sampler: Iterable[Any], length: int, *, yields_batches: bool) -> list[Any]:
+    name = f"the sampler {type(sampler).__name__}"
+    declared = _declared_length(sampler)
+    if declared * BYTES_PER_SAMPLE > cgroups.memory_limit():  # before its first item, which may already take as much
+        raise ConfigurationError(f"{name} has the length {declared:,}, {TOO_LONG}")
+    items = iter(sampler)
+    listed = [*islice(items, 1)]
+    item_size = max(1, length_hint(listed[0])) if listed and yields_batches else 1
+    if declared * item_size * BYTES_PER_SAMPLE > cgroups.memory_limit():
+        raise ConfigurationError(f"{name} has {declared:,} batches, {TOO_LONG}")
+    # A sampler may lack a length, or state that of the data set and still never end.
+    most_samples = max(ENDLESS_SAMPLES, ENDLESS_PASSES * length)
+    most_items = max(most_samples // item_size, 2 * declared)
+    listed += islice(items, most_items)
+    if len(listed) > most_items:
+        raise ConfigurationError(f"{name} has not ended after {most_items * item_size:,} samples, {TOO_LONG}")
+    return listed
+
+
+def _declared_length(sampler: Any) -> int:
+    """Return the sampler's length, or 0 if it states none."""
+    try:
+        return len(sampler)
+    except OverflowError:
+        return sys.maxsize
+    except (TypeError, NotImplementedError):
+        return 0
 
 
 def _parts(sampler: Any) -> list[Any]:
