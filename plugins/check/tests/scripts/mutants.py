@@ -24,12 +24,12 @@ def own_checkpoint():
 
         switch_off(OwnCheckpoints, "note_read")
         loaded_options.end(are_from_own_checkpoint=False)
-        fast_forward = lr_schedules._fast_forward
+        move_to = lr_schedules.Schedule.move_to
 
-        def as_if_unstepped(schedulers, remaining):
-            return fast_forward(schedulers, [remaining[0] + schedulers[0].last_epoch])
+        def as_if_unstepped(schedule, steps):
+            return move_to(schedule, [steps[0] + schedule.steps[0]])
 
-        switch_off(lr_schedules, "_fast_forward", as_if_unstepped)
+        switch_off(lr_schedules.Schedule, "move_to", as_if_unstepped)
     accelerator = Accelerator()
     model = torch.nn.Linear(3, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)

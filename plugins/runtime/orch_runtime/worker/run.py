@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker import refusals
 from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.internals.notebook_cells import CellCall
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 
 Item = TypeVar("Item")
 T = TypeVar("T")
+
+LOG_FORM = 'run.log() takes keywords or a dictionary of names: write run.log(loss=loss) or run.log({"loss": loss})'
+LOG_STEP = "run.log() takes no step, because orch records each value at the current one: write run.log(values)"
 
 _run: "Run | None" = None
 _first_init: CellCall | None = None
@@ -346,8 +350,9 @@ class Run:
         """Return a replacement for a DataLoader that yields this worker's part of each batch, on :attr:`device`.
 
         In a loop over the loader, ``loss.backward()`` leaves the mean gradient of the whole batch in `.grad`. If a
-        worker has to compute several shards, orch reruns the code before ``loss.backward()``. Under ``torch.no_grad()``
-        every worker gets all samples. The arguments are those of a DataLoader, in the same order::
+        worker has to compute several shards, orch reruns the code before ``loss.backward()``. Before and after the
+        loop over :meth:`epochs`, and under ``torch.no_grad()``, every worker gets all samples. The arguments are those
+        of a DataLoader, in the same order::
 
             for x, y in run.loader(dataset, batch_size=64, shuffle=True):
                 optimizer.zero_grad()
@@ -506,21 +511,31 @@ class Run:
         """
         return self._session.steps.epoch.totals.means
 
-    def log(self, **values: Any) -> None:
-        """Record named numbers, such as ``run.log(loss=loss)``.
+    def log(self, mapping: Mapping[str, Any] | None = None, /, *others: Any, **values: Any) -> None:
+        """Record named numbers, such as ``run.log(loss=loss)`` or ``run.log({"val/loss": loss})``.
 
         In a pass, each value is averaged over the shards that log it, and appears in :attr:`means`. If a pass logs a
-        name twice, the last value counts. After a step's backward passes and between epochs, a value must be equal on
-        all workers, as a learning rate is. Outside of :meth:`epochs`, only values logged in an evaluation are recorded.
+        name twice, the last value counts. Anywhere else, including after training, orch records one worker's value, and
+        warns if the workers' values differ.
 
         Args:
+            mapping: A dictionary of values, for names that cannot be keywords.
+            *others: Not allowed. orch records each value at the current step, so no step can be given.
             **values: Numbers, or tensors with one element.
 
         Raises:
+            ConfigurationError: The arguments have another form, such as ``run.log(values, step=step)``.
             LoopError: The method is called after :meth:`batches` has yielded a batch, but before the script has
                 begun to loop over that batch's shards.
         """
-        self._session.loops.log(values)
+        if mapping is None and not others:
+            self._session.loops.log(values)
+            return
+        if not isinstance(mapping, Mapping) or not all(isinstance(name, str) for name in mapping):
+            raise ConfigurationError(LOG_FORM)
+        if others or "step" in values:
+            raise ConfigurationError(LOG_STEP)
+        self._session.loops.log({**mapping, **values})
 
     def sum(self, value: Any) -> float:
         """Return the sum of one number over all workers. The result is equal on all of them.

@@ -31,7 +31,7 @@ from orch_runtime.local.temporary_places import hosts_vanish
 from orch_runtime.patch_registry import Patch
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
-from orch_runtime.worker import accelerator, result_warnings, script_errors
+from orch_runtime.worker import accelerator, last_logs, result_warnings, script_errors
 from orch_runtime.worker.blocks import block_checks
 from orch_runtime.worker.checkpoint.other_places import OtherPlaces
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
@@ -46,6 +46,7 @@ from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
 from orch_runtime.worker.reporter import Reporter
 from orch_runtime.worker.resume import loaded_options
+from orch_runtime.worker.resume.initial_weights import NO_LOOP, InitialWeights
 from orch_runtime.worker.seeds import seed_all
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.sharded import local_shards
@@ -131,7 +132,14 @@ class Session:
             self.outputs,
         )
         self.loops = loops = LoopSetup(
-            setting, self.steps, self.prepared, self.reporter, self.decisions, self.outputs, lambda: self.device
+            setting,
+            self.steps,
+            self.prepared,
+            self.reporter,
+            self.decisions,
+            self.outputs,
+            lambda: self.device,
+            InitialWeights(self.prepared, self._checkpoint_step),
         )
         self.mesh = loops.context.mesh
         self.generator = loops.context.generator
@@ -196,6 +204,8 @@ class Session:
                 self.seed_all()
             if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
                 self._agreed_start = ranks.decided("orch.init()", self._read_start)
+            if seeds and self.setting.spec.resume and self.is_main:
+                self.loops.initial_weights.start()
             self._bridge.tell(doing="building the model")
 
     def check_own_loop(self) -> None:
@@ -209,6 +219,7 @@ class Session:
                 "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
                 "run.loader() or run.batches() the global batch size"
             )
+        self.loops.position.is_own_loop = True
         is_alone = self.setting.alone or self.setting.spec.procs_per_worker > 1
         if self.uses_own_api and not (is_alone or self.setting.spec.resume or self._bridge.job_runs()):
             self.loops.context.mistakes.check_seed()
@@ -270,6 +281,11 @@ class Session:
         names, step = self._agreed_start or self._read_start()
         return self._checkpoints.reader.first_step(names) if names else step
 
+    def _checkpoint_step(self) -> GlobalStep:
+        """Return the step of the checkpoint that this worker is going to restore, or 0 if it will restore none."""
+        names, _ = self._agreed_start or self._read_start()
+        return self._checkpoints.reader.first_step(names) if names else GlobalStep(0)
+
     def _read_start(self) -> tuple[tuple[str, ...], GlobalStep]:
         """Return where this worker starts training, as (checkpoint names, the job's current step).
 
@@ -304,6 +320,7 @@ class Session:
             if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
                 # create its tensors, which a step without shards also needs
                 obj.scale(torch.zeros((), device=self.device))
+        self.loops.initial_weights.note_prepared()
 
     def keep(self, variables: Sequence[str], objects: Mapping[str, Any]) -> None:
         self._check_before_loops("run.keep()")
@@ -419,7 +436,20 @@ class Session:
             callback()
         self.steps.curves.finish_transfers()
         self.loops.settle()
+        self._check_that_checkpoint_was_loaded()
+        last_logs.deliver(self.steps.differing_logs.uncompared, self.setting, self._bridge, self.decisions)
         self.steps.ending.await_readers()
+
+    def _check_that_checkpoint_was_loaded(self) -> None:
+        """Raise ConfigurationError if a resumed job's script has prepared a model, but has never begun to train it.
+
+        Such a script probably wanted to test the saved weights. Under plain Python a script may end wherever it likes.
+        """
+        self.loops.initial_weights.stop()
+        has_skipped_loop = self.uses_own_api and bool(self.prepared.models) and not self.steps.started
+        is_resumed_job = bool(self.setting.spec.resume) and not self.setting.alone
+        if has_skipped_loop and is_resumed_job and (step := self._checkpoint_step()):
+            raise ConfigurationError(NO_LOOP.format(step=step))
 
     def close(self) -> None:
         """Finish this training and release its resources, so that the same process can start a new one.

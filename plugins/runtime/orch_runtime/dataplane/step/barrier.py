@@ -63,6 +63,10 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     block_squares: tuple[tuple[float, ...], ...] = ()
     sparse: tuple[int, ...] = ()  # the positions of the parameters that had a sparse gradient in one of its shards
     rewritten: tuple[int, ...] = ()  # the indices in `digests` of the parameters that its passes have changed
+    # the factor for a logged value's weight, where it is not 1: only some micro-batches of a shard may log the value
+    coverage: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
+    # what the script has logged outside of passes since the previous step: see `differing_logs.py`
+    logged_outside: Mapping[str, tuple[int, float]] = field(default_factory=dict)
 
 
 EMPTY_PART = BarrierPart()
@@ -130,6 +134,8 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         **({"block_squares": [[*values] for values in part.block_squares]} if part.block_squares else {}),
         **({"sparse": [*part.sparse]} if part.sparse else {}),
         **({"rewritten": [*part.rewritten]} if part.rewritten else {}),
+        **({"coverage": [[shard, dict(values)] for shard, values in part.coverage.items()]} if part.coverage else {}),
+        **({"outside": {name: [*row] for name, row in part.logged_outside.items()}} if part.logged_outside else {}),
         **({"forms": part.forms} if part.forms else {}),
         **({"compares": True} if part.compares else {}),
         **({"missed_save": True} if part.missed_save else {}),
@@ -173,6 +179,8 @@ def decode(raw: Any) -> BarrierPart:
             block_squares=tuple(tuple(map(float, values)) for values in raw.get("block_squares", ())),
             sparse=tuple(map(int, raw.get("sparse", ()))),
             rewritten=tuple(map(int, raw.get("rewritten", ()))),
+            coverage={Shard(int(shard)): _floats(values) for shard, values in raw.get("coverage", ())},
+            logged_outside={str(name): (int(n), float(value)) for name, (n, value) in raw.get("outside", {}).items()},
             forms=str(raw.get("forms", "")),
             stamp=Stamp(*raw.get("stamp", ())),
             payload=str(raw.get("said", "")),

@@ -284,6 +284,7 @@ class GradientReducer:
         carried: Callable[[], Tensor] | None = None,
         release: Release = lambda positions: None,
         measured: Callable[[], Mapping[str, float]] | None = None,
+        coverage: Mapping[str, float] | None = None,
     ) -> None:
         """Add one shard's gradients, buffers and logged values to the current step, and start the sync strategy.
 
@@ -301,6 +302,7 @@ class GradientReducer:
             release: Called with the indices of the `grads` that the caller may now free.
             measured: A function that returns measurements of the pass for the plugin that checks steps for problems
                 such as NaN. It is called after the gradient exchange.
+            coverage: Further factors for the weights of logged values that cover only a part of the shard.
 
         Raises:
             ConfigurationError: If a gradient does not fit its parameter, or is sparse in a job that rules that out.
@@ -321,6 +323,7 @@ class GradientReducer:
             measured=measured,
             sparse=sparse,
             sparse_message=message,
+            coverage=coverage,
         )
 
         def bring_in() -> None:

@@ -37,6 +37,7 @@ class Contribution:
     measured: Callable[[], Mapping[str, float]] | None = None  # reads the guard's measurements, after the rounds
     sparse: Collection[int] = ()  # the positions of the parameters that had a sparse gradient
     sparse_message: Tensor = sparse_gradients.NO_MESSAGE  # those gradients
+    coverage: Mapping[str, float] | None = None  # see `BarrierPart.coverage`
 
 
 class OpenStep:
@@ -167,6 +168,7 @@ class OpenStep:
         logged = {}
         shares = {}
         counts = {}
+        coverage = {}
         weighed = False
         bits = 0
         sparse: set[int] = set()
@@ -181,6 +183,8 @@ class OpenStep:
                 shares[shard] = contribution.weight.factor
             if contribution.counts is not None:
                 counts[shard] = contribution.counts
+            if contribution.coverage:
+                coverage[shard] = contribution.coverage
         reset = tuple(sorted(self.contributions.keys() - state))
         return replace(
             report,
@@ -188,6 +192,7 @@ class OpenStep:
             logged=logged,
             shares=shares,
             counts=counts,
+            coverage=coverage,
             measured={shard: read() for shard in shards if (read := self.contributions[shard].measured)},
             weighed=weighed,
             presence=bits,

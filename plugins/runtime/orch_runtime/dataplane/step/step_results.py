@@ -65,11 +65,14 @@ class Decision:
         """
         shares = {shard: share for part in self.parts for shard, share in part.shares.items()}
         counts = {shard: count for part in self.parts for shard, count in part.counts.items()}
+        coverage = {shard: factors for part in self.parts for shard, factors in part.coverage.items()}
         sums: dict[str, dict[Subtree, float]] = {}
         weights: dict[str, dict[Shard, float]] = {}
         for shard, values in sorted((item for part in self.parts for item in part.logged.items()), key=itemgetter(0)):
             for name, value in values.items():
                 weight = counts[shard][name] if shard in counts else shares.get(shard, 1.0)
+                if shard in coverage:
+                    weight *= coverage[shard].get(name, 1.0)
                 weighted = value if shard in counts else value * weight
                 sums.setdefault(name, {})[leaf(shard)] = weighted if weight else 0.0  # a mean over nothing is NaN
                 weights.setdefault(name, {})[shard] = weight

@@ -327,6 +327,8 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
     # A script may evaluate after its loops, and end at once.
     reporting = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
     evaluated = max(reporting, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
+    # After training, each worker may have logged values of its own.
+    values = {} if cluster_state.finished is None else {name: v for s in reporting for name, v in s.evaluated.items()}
     return Progress(
         step=step,
         epoch=furthest.epoch if furthest else 0,
@@ -340,7 +342,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         ),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=furthest.cursor if furthest else None,
-        evaluated=evaluated.evaluated if evaluated else {},
+        evaluated={**values, **evaluated.evaluated} if evaluated else {},
         evaluated_at=evaluated.evaluated_at if evaluated else None,
         agents=heard_agents(cluster_state, observed, now),
         unhosted=unhosted(cluster_state, observed, now),

@@ -1,6 +1,8 @@
 """Error messages for members whose scripts or states have diverged. The cause is usually in the script."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+
+from torch import Tensor, nn
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import OrchError
@@ -26,13 +28,23 @@ FORWARD_WRITES = (
 )
 
 
-def describe_max_norm(name: str, max_norm: float, norm_type: float) -> str:
-    """Return the error message for the weight `name` of an embedding that renormalizes the rows that it reads."""
-    return (
-        f"the forward pass changes {name}, because its embedding has max_norm={max_norm:g}, and each worker would "
-        f"change other rows: leave out max_norm, and after optimizer.step() call "
-        f"weight.data.renorm_({norm_type:g}, 0, {max_norm:g})"
-    )
+def describe_max_norm(name: str, weight: Tensor | None, models: Iterable[nn.Module]) -> str:
+    """Return the error message for a changed `weight` if its embedding renormalizes the rows that it reads, or "".
+
+    `name` is the weight's name, and `models` are the script's models.
+    """
+    for module in (module for model in models for module in model.modules()):
+        if (
+            isinstance(module, nn.Embedding | nn.EmbeddingBag)
+            and module.weight is weight
+            and module.max_norm is not None
+        ):
+            return (
+                f"the forward pass changes {name}, because its embedding has max_norm={module.max_norm:g}, and each "
+                f"worker would change other rows: leave out max_norm, and after optimizer.step() call "
+                f"weight.data.renorm_({module.norm_type:g}, 0, {module.max_norm:g})"
+            )
+    return ""
 
 
 def describe_peer_position(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:

@@ -256,7 +256,7 @@ class BatchLoop:
             steps.starting_point.join()
         if steps.cursor.epoch <= position.epoch:
             position.locate_resumed(loader)
-            steps.train(self._training(loader))
+            steps.train(self._training(loader), is_own_loop=position.is_own_loop)
         position.next_start = position.start
         position.check_resumed_data(loader)
 

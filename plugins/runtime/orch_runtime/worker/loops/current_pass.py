@@ -22,6 +22,7 @@ class PassReport:
     part: range = range(0)  # the positions of the samples in the batch
     logged: dict[str, float] = field(default_factory=dict)
     weight: float | None = None
+    coverage: dict[str, float] | None = None  # a factor for the weight of some logged values; see `TrainingStep`
     counted: int = 0  # the number of samples in this process's slice
     backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
     slices_weight: float | None = None  # the sum of those weights, if they are from ``run.weigh``

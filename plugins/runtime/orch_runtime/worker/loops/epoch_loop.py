@@ -10,7 +10,8 @@ for the next epoch, and additionally loads the state before the code at the top 
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 
 from orch_runtime.worker import result_warnings
 from orch_runtime.worker.internals.loop_exit import is_breaking
@@ -29,10 +30,17 @@ class Epochs:
     """The iterable that ``run.epochs`` returns. It yields the numbers of the remaining epochs.
 
     It can be looped over only once. `begins_at` is a pair: the epoch in which a new job starts, and the number of
-    samples to skip in that epoch.
+    samples to skip in that epoch. `observe` returns a context that lasts as long as the loop, for diagnostics.
     """
 
-    def __init__(self, batch_loop: BatchLoop, count: int, begins_at: tuple[int, int]) -> None:
+    def __init__(
+        self,
+        batch_loop: BatchLoop,
+        count: int,
+        begins_at: tuple[int, int],
+        observe: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self._observe = observe
         self._batch_loop = batch_loop
         self._context = batch_loop.context
         self._count = count
@@ -75,6 +83,8 @@ class Epochs:
             steps.starting_point.begin_at(*self._begins_at)
         position.epoch = steps.cursor.epoch
         position.in_epochs = True
+        observers = ExitStack()
+        observers.enter_context(self._observe())
         try:
             while position.epoch < (position.max_epochs or 0) and position.continues():
                 position.begin_epoch()
@@ -101,6 +111,8 @@ class Epochs:
             position.in_epochs = False
             self._leave_early()
             raise
+        finally:
+            observers.close()
         position.in_epochs = False
         self._end()
         context.kept_variables.assign_between_epochs(sys._getframe(1))

@@ -30,6 +30,7 @@ class LoopPosition:
         self.max_epochs: int | None = None  # None until run.epochs() is called
         self.max_steps: int | None = None
         self.in_epochs = False
+        self.is_own_loop = False  # the script calls run.epochs() itself, and not through a framework
         self.preinstalls = True  # the code before an epoch's first batch sees a state that has arrived
         self.in_evaluation = False
         self.has_ended = False  # this worker has waited for the end of training, or is waiting for it

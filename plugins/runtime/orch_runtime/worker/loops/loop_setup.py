@@ -19,6 +19,7 @@ Misuse of the loops raises a LoopError that explains what to do.
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import PurePath
 from typing import Any, TypeVar
 
@@ -33,6 +34,8 @@ from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
+from orch_runtime.worker.diagnostics.unprepared_optimizers import LOST_STATE, UnpreparedOptimizers
+from orch_runtime.worker.internals import optimizer_steps
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
 from orch_runtime.worker.loops.current_pass import CurrentPass
 from orch_runtime.worker.loops.double_resume import DoubleResume
@@ -48,6 +51,7 @@ from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.reporter import Reporter
+from orch_runtime.worker.resume.initial_weights import InitialWeights
 from orch_runtime.worker.script_errors import ScriptPosition
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.sharded import local_shards
@@ -85,7 +89,9 @@ class LoopSetup:
         decisions: Decisions,
         outputs: ScriptOutputs,
         device: Callable[[], torch.device],
+        initial_weights: InitialWeights,
     ) -> None:
+        self.initial_weights = initial_weights
         self._source: Any = None  # of the last `run.batches`
         self._dataset: Any = None
         self.steps = steps
@@ -167,7 +173,28 @@ class LoopSetup:
         epochs = count if count is not None else MOST_EPOCHS
         self.position.max_epochs = epochs
         self.position.max_steps = steps
-        return Epochs(self.batch_loop, epochs, begins_at)
+        return Epochs(self.batch_loop, epochs, begins_at, self._observe_training)
+
+    @property
+    def _checks_own_loop(self) -> bool:
+        """Whether the diagnostics for a script's own training loop are on. A framework's loop needs none of them."""
+        return self.position.is_own_loop and self.context.spec.diagnostics
+
+    def _observe_training(self) -> AbstractContextManager[None]:
+        """End the checks of the script's set-up, and return a context in which those of its training are active."""
+        self.initial_weights.stop()
+        if not self._checks_own_loop:
+            return nullcontext()
+
+        def warn(text: str) -> None:
+            if self.steps.is_first:
+                result_warnings.warn(text)
+
+        def note_lost_state() -> None:
+            if self.steps.resumed_at:
+                self.steps.exactness.why = self.steps.exactness.why or LOST_STATE
+
+        return optimizer_steps.observed(UnpreparedOptimizers(self.context.prepared, warn, note_lost_state).before_step)
 
     def make_steps(self, count: int, micro_batches: int) -> Steps:
         """Check the arguments of ``run.steps``, and return its iterable."""
@@ -245,20 +272,29 @@ class LoopSetup:
     def log(self, values: Mapping[str, Any]) -> None:
         """Record the `values` that the script has given to ``run.log``.
 
-        During a pass, they belong to that pass. Otherwise they belong to the last completed step.
+        During a pass, they belong to that pass. Otherwise they belong to the last completed step, like the results of
+        an evaluation. That also holds before and after training.
         """
         self.check()
         numbers = {name: _number(f"run.log({name}=...)", value) for name, value in values.items()}
         if self._pass.report is not None:
             self._pass.report.logged.update(numbers)
-        elif self.batch_loop.batch is not None and self.batch_loop.inner_done:
-            self.steps.history.outer.update(numbers)
-        elif self.batch_loop.batch is not None:
+            return
+        if self.batch_loop.batch is not None and not self.batch_loop.inner_done:
             raise self.wrong("run.log() before the inner loop: log in the inner loop, or after it in the outer body")
-        elif self.position.in_epochs and self.steps.applied is not None:  # between two loops over batches
-            self.steps.history.outer.update(numbers)
-            self.steps.report_post_backward(after_loop=True)
-            self.steps.display_values(numbers)
+        steps = self.steps
+        if self.batch_loop.batch is not None:
+            steps.history.outer.update(numbers)
+        elif self.position.in_epochs and steps.applied is not None:  # between two loops over batches
+            steps.history.outer.update(numbers)
+            steps.report_post_backward(after_loop=True)
+            steps.display_values(numbers)
+        elif numbers:
+            steps.display_values(numbers)
+        # A worker that is still on its way to the job's position computes such values from another state.
+        is_comparable = self._checks_own_loop and steps.applied is not None and not steps.epoch.is_fast_forwarding
+        if is_comparable or self.position.has_ended:
+            steps.differing_logs.add(numbers)
 
     def waits_for_others(self, call: str) -> bool:
         """Return whether workers can exchange values now, which is from the first step until training is over.

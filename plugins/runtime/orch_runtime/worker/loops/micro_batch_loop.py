@@ -58,7 +58,7 @@ class TrainingStep:
 
     @property
     def means(self) -> Mapping[str, float]:
-        """The mean of each logged value over all of the step's micro-batches. Read it after the loop over the step."""
+        """The mean of each value over the step's micro-batches that have logged it. Read it after the inner loop."""
         return self._batch.means
 
     def __iter__(self) -> Iterator[int]:
@@ -74,6 +74,9 @@ class TrainingStep:
                 yield index
                 logged.log(report.logged, 1.0)
                 report.logged.clear()
-            # Passes count equally in the step's means, although some may have one micro-batch more than others.
-            share = len(indices) * min(context.steps.cursor.shards, self._batch.size) / self._batch.size
-            report.logged.update({name: share * mean for name, mean in logged.means.items()})
+            report.logged.update(logged.means)
+            # Passes count equally in the step's means. So each value is weighted by the number of micro-batches that
+            # have logged it, relative to the number of micro-batches in an average pass.
+            passes = min(context.steps.cursor.shards, self._batch.size)
+            factors = {name: count * passes / self._batch.size for name, (_, count) in logged.rows.items()}
+            report.coverage = {name: factor for name, factor in factors.items() if factor != 1.0}

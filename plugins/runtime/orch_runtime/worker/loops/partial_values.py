@@ -118,7 +118,7 @@ class PartialValues:
                 metrics, f"{partial} {metrics}, and torchmetrics does not merge them. {METRIC_REMEDY}. {TOTALS}"
             )
         if others := ", ".join(str(total) for total in totals if not total.is_metric):
-            remedy = f"Give the values to run.log() and read {MEANS.get(call, 'run.means')}, or use run.sum()"
+            remedy = f"Give the values to run.log() and read {MEANS.get(call, 'run.means')}"
             self._report(others, f"{partial} {others}, so each worker gets another result. {remedy}. {TOTALS}")
 
     def _report(self, finding: Hashable, text: str) -> None:

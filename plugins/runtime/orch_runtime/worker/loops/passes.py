@@ -262,7 +262,7 @@ class Passes:
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
-        steps.contributions.end_pass(shard, gradients, report.logged, self._share(shard), weight)
+        steps.contributions.end_pass(shard, gradients, report.logged, self._share(shard), weight, report.coverage)
         self.samples_read += len(task.samples)
         self._context.current_pass.end()
         self._watch.enter(SYNC)

@@ -19,15 +19,25 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.data.dataloader_arguments import arguments_of
 from orch_runtime.worker.data.indexed_loader import IndexedLoader, samples_in
 from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.internals import optimizer_steps
 from orch_runtime.worker.loops.loop_setup import LoopSetup
 
 NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
+TRAINS_OUTSIDE = (
+    "the script trains in a loop over run.loader() outside of run.epochs(): loop over it inside "
+    "`for epoch in run.epochs(n):`"
+)
+BEGUN_OUTSIDE = (
+    "an iterator over run.loader() was created outside of run.epochs(), and is used inside: "
+    "write `for x, y in loader:` inside `for epoch in run.epochs(n):`"
+)
 
 
 class TrainingLoader:
     """A replacement for a DataLoader in which each batch is one training step, shared by all workers.
 
-    Under ``torch.no_grad()`` it is a plain loader: every worker gets all batches whole, and no step runs.
+    Under ``torch.no_grad()``, and before or after ``run.epochs``, it is a plain loader: every worker gets all batches
+    whole, and no step runs.
 
     Args:
         loops: The object that creates and checks this worker's loops over epochs and batches.
@@ -77,9 +87,37 @@ class TrainingLoader:
         return TrainingLoader(self._loops, self._dataset, self._options)
 
     def __iter__(self) -> Iterator[Any]:
-        if torch.is_grad_enabled():
+        position = self._loops.position
+        if not torch.is_grad_enabled():
+            return self._make().whole_batches(position.epoch)
+        if position.in_epochs:
             return self._loops.iterations(self._current())
-        return self._make().whole_batches(self._loops.position.epoch)
+        self._loops.check()
+        return self._read_outside_of_epochs()
+
+    def _read_outside_of_epochs(self) -> Iterator[Any]:
+        """Yield whole batches before or after training, and raise LoopError if the script trains on them.
+
+        A backward pass alone is allowed, because scripts also compute gradients in order to inspect a model.
+        """
+        loops = self._loops
+
+        def refuse(_: torch.optim.Optimizer) -> None:
+            if not loops.position.in_epochs:  # the script may have kept this iterator after looking at one batch
+                raise loops.wrong(TRAINS_OUTSIDE)
+
+        parameters = [parameter for model in loops.context.prepared.models for parameter in model.parameters()]
+        with optimizer_steps.observed(refuse):
+            for batch in self._make().whole_batches(loops.position.epoch):
+                if loops.position.in_epochs:
+                    raise loops.wrong(BEGUN_OUTSIDE)
+                versions = [parameter._version for parameter in parameters]
+                yield batch
+                loops.check()
+                pairs = zip(parameters, versions, strict=True)
+                is_updated = any(each._version != version and each.grad is not None for each, version in pairs)
+                if is_updated and not loops.position.in_epochs:
+                    raise loops.wrong(TRAINS_OUTSIDE)  # with an update of its own instead of an optimizer
 
     @property
     def means(self) -> Mapping[str, float]:

@@ -8,7 +8,7 @@ import inspect
 import math
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeGuard
 
 import numpy as np
@@ -74,12 +74,71 @@ def settings_of(scheduler: LRScheduler) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
+class Schedule:
+    """The schedulers of one optimizer as the script has built them, from which any later state can be computed."""
+
+    optimizer: torch.optim.Optimizer
+    schedulers: Sequence[LRScheduler]
+    states: Sequence[Options]  # of the schedulers, before training
+    options: Sequence[Options]  # the scheduled options of each parameter group, before training
+
+    @classmethod
+    def of(cls, optimizer: torch.optim.Optimizer, schedulers: Sequence[LRScheduler]) -> "Schedule":
+        """Record the present state of `schedulers` and of the options that they control."""
+        states = [copied(scheduler.state_dict()) for scheduler in schedulers]
+        return cls(optimizer, schedulers, states, [copied(_scheduled(group)) for group in optimizer.param_groups])
+
+    @property
+    def steps(self) -> list[int]:
+        """How often each scheduler had been stepped in the recorded state."""
+        return [max(0, _steps_of(state)) for state in self.states]
+
+    def restore(self) -> None:
+        """Return the script's schedulers and optimizer options to the recorded state."""
+        for scheduler, state in zip(self.schedulers, self.states, strict=True):
+            scheduler.load_state_dict(copied(state))
+        for group, options in zip(self.optimizer.param_groups, self.options, strict=False):
+            group.update(copied(options))
+
+    def move_to(self, steps: Sequence[int]) -> str:
+        """Put the script's schedulers and optimizer into the state in which each scheduler has made its `steps`.
+
+        Return "", or the error of a scheduler that has reached its end before that, as `OneCycleLR` may.
+        """
+        self.restore()
+        remaining = [wanted - done for wanted, done in zip(steps, self.steps, strict=True)]
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # torch warns that the optimizer is not stepped, as intended
+            try:
+                for step in range(max(remaining, default=0)):
+                    for scheduler, count in zip(self.schedulers, remaining, strict=True):
+                        if step < count:
+                            scheduler.step()
+            except ValueError as error:
+                return str(error)
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumedSchedule:
+    """The script's schedule for one optimizer, together with what the checkpoint says about its predecessor."""
+
+    schedule: Schedule
+    steps: Sequence[int]  # how often each scheduler had been stepped at the checkpoint
+    settings: Sequence[Any]  # of each scheduler now; see `settings_of`
+    saved_settings: Sequence[Any]  # in the checkpoint's run; empty if they are unknown
+    is_new: bool  # the script's schedule differs from the checkpoint's
+    overrun: str = ""  # the error of a new schedule that ends before `steps`
+
+
+@dataclass(frozen=True, slots=True)
 class ScheduleState:
     """The state in which an optimizer's learning rate schedulers resume."""
 
     states: Mapping[str, Options]  # scheduler states, by their names in the current script
     options: Sequence[Options] = ()  # the scheduled options of each parameter group; (): use the checkpoint's
     where: str = ""  # the schedule's position, as a phrase for messages
+    resumed: ResumedSchedule | None = None  # None if the optimizer has no scheduler, or starts anew
 
 
 def resume_schedules(
@@ -88,25 +147,35 @@ def resume_schedules(
     """Return the state in which the optimizer's schedulers resume, given their `saved` states.
 
     If the script has changed the schedule, the new one is advanced to the saved step, as if it had always been used.
-    That changes the optimizer's options, so call this inside `loaded_temporarily`, which restores them.
+    `schedule_position.py` may choose another step later.
 
     Raises:
         ConfigurationError: The script has already stepped the new schedule past the saved step before training.
     """
     schedulers = schedulers_of(prepared, optimizer)
-    if not _is_new([*schedulers.values()], optimizer, saved, initial):
-        return ScheduleState(dict(zip(schedulers, saved, strict=True)))
+    schedule = Schedule.of(optimizer, [*schedulers.values()])
     steps = [*map(_steps_of, saved), *(0 for _ in schedulers)][: len(schedulers)]
-    reached = [_steps_of(scheduler.state_dict()) for scheduler in schedulers.values()]  # by the script's set-up
-    remaining = [wanted - max(0, done) for wanted, done in zip(steps, reached, strict=True)]
-    if min(remaining[: len(saved)], default=0) < 0:
+    resumed = ResumedSchedule(
+        schedule,
+        steps,
+        settings=[*map(settings_of, schedule.schedulers)],
+        saved_settings=[] if initial is None else [*initial.schedules.values()],
+        is_new=_is_new(schedule.schedulers, optimizer, saved, initial),
+    )
+    if not resumed.is_new:
+        return ScheduleState(dict(zip(schedulers, saved, strict=True)), resumed=resumed if schedulers else None)
+    if any(wanted < done for wanted, done in zip(steps[: len(saved)], schedule.steps, strict=False)):
         raise ConfigurationError(
-            f"its set-up advances the learning rate schedule to step {max(reached)}, but the checkpoint is from step "
-            f"{max(steps)} of the schedule; leave out the script's own resume, or start a new job with it"
+            f"its set-up advances the learning rate schedule to step {max(schedule.steps)}, but the checkpoint is from "
+            f"step {max(steps)} of the schedule; leave out the script's own resume, or start a new job with it"
         )
-    states = dict(zip(schedulers, _fast_forward([*schedulers.values()], remaining), strict=True))
+    # A schedule that is too short is not refused yet, because it may fit once the length of an epoch is known.
+    resumed = replace(resumed, overrun=schedule.move_to(steps))
+    reached = Schedule.of(optimizer, schedule.schedulers)
+    schedule.restore()
     where = f"which the schedule that your script sets now has after {max(steps)} steps" if steps else ""
-    return ScheduleState(states, [*map(_scheduled, optimizer.param_groups)], where)
+    states = dict(zip(schedulers, reached.states, strict=True))
+    return ScheduleState(states, reached.options, where, resumed if schedulers else None)
 
 
 def _is_new(
@@ -155,6 +224,8 @@ def _differ(first: Any, second: Any) -> bool:
     Attributes that only one of them has are ignored, because they vary between PyTorch versions.
     """
     match first, second:
+        case dict(), dict() if all(key.isdigit() for key in (*first, *second)):  # the milestones of MultiStepLR
+            return first != second
         case dict(), dict():
             return any(_differ(first[key], second[key]) for key in first.keys() & second.keys())
         case list(), list():
@@ -166,21 +237,3 @@ def _steps_of(state: Mapping[str, Any]) -> int:
     """Return how often a scheduler was stepped, given its `state_dict()`."""
     inner: Iterable[Mapping[str, Any]] = state.get("_schedulers", ())
     return int(state["last_epoch"]) if "last_epoch" in state else max(map(_steps_of, inner), default=0)
-
-
-def _fast_forward(schedulers: Sequence[LRScheduler], steps: Sequence[int]) -> list[Options]:
-    """Return the `state_dict()` that each scheduler would have after the number of steps given for it in `steps`.
-
-    The schedulers are really stepped, and then restored to their previous states.
-    """
-    before = [copied(scheduler.state_dict()) for scheduler in schedulers]
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # torch warns that the optimizer is not stepped, as intended
-        for step in range(max(steps, default=0)):
-            for scheduler, count in zip(schedulers, steps, strict=True):
-                if step < count:
-                    scheduler.step()
-    reached = [copied(scheduler.state_dict()) for scheduler in schedulers]
-    for scheduler, state in zip(schedulers, before, strict=True):
-        scheduler.load_state_dict(state)
-    return reached

@@ -121,6 +121,7 @@ class Contributions:
         logged: dict[str, float],
         share: float = 1.0,
         weight: Weight | None = None,
+        coverage: dict[str, float] | None = None,
     ) -> None:
         """Add the gradients and logged values of a finished pass to the current step.
 
@@ -128,7 +129,7 @@ class Contributions:
 
         By default, the shard's weight in the mean over all shards is `share`, which is 1 if the shards have equal
         sizes. If `weight` is given, for example because the script has called ``run.weigh``, it is used instead. Each
-        tensor in `grads` is freed as soon as it has been added.
+        tensor in `grads` is freed as soon as it has been added. `coverage` is as in `PassReport`.
         """
         assert self.work.task is not None
         if self.work.task.rehearsal:
@@ -145,7 +146,9 @@ class Contributions:
         if self.work.is_local:
             grads = [None] * len(grads)
         release = partial(self._gradients.release, grads)
-        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release, measured)
+        self._state.reducer.contribute(
+            shard, grads, buffers, logged, share, weight, carried, release, measured, coverage
+        )
         took_s = time.perf_counter() - self.work.began
         self.work.passes_s += took_s
         with self._bridge as stepper:

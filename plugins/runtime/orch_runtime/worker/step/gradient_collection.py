@@ -248,11 +248,8 @@ class GradientCollection:
         for name, parameter, version in zip(self._prepared.names, self._parameters, self._versions, strict=True):
             if parameter._version == version:
                 continue
-            for module in (module for model in self._prepared.models for module in model.modules()):
-                if not isinstance(module, torch.nn.Embedding | torch.nn.EmbeddingBag):
-                    continue
-                if module.weight is parameter and module.max_norm is not None:
-                    return LoopError(describe_max_norm(name, module.max_norm, module.norm_type))
+            if message := describe_max_norm(name, parameter, self._prepared.models):
+                return LoopError(message)
             message = f"parameter {name} changed in a pass: {FORWARD_WRITES}"
             if self.is_loader_loop:
                 return LoopError(message)

@@ -31,7 +31,7 @@ from orch_runtime.dataplane.step.barrier import NOT_HERE
 from orch_runtime.dataplane.step.step_results import Decision
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
-from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, what_differs
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_max_norm, what_differs
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.capture import Captured
 from orch_runtime.worker.state.digests import digests_of
@@ -190,7 +190,11 @@ class StateComparison:
         difference = results.difference
         assert difference is not None
         since = max(0, step - self._spec.check_every) if agreed_at is None else agreed_at
-        message = what_differs(results, self._entries, workers, step, since)
+        parameters = dict(zip(self._prepared.names, self._prepared.parameters, strict=True))
+        is_known = difference.index is not None and difference.index < len(self._entries)
+        entry = self._entries[difference.index or 0] if is_known else ""
+        message = describe_max_norm(entry, parameters.get(entry), self._prepared.models)
+        message = message or what_differs(results, self._entries, workers, step, since)
         groups = tuple(tuple(workers[member] for member in group) for group in difference.groups)
         lineage = results.stamps[difference.groups[0][0]].lineage
         same_lineage = [
@@ -203,7 +207,7 @@ class StateComparison:
         if difference.index is None or not differing:
             return StateDifference(step, "", groups, message)
         is_narrow = any(all(_belongs_to(entry, name) for entry in differing) for name in self._prepared.names)
-        parameter = dict(zip(self._prepared.names, self._prepared.parameters, strict=True)).get(differing[0])
+        parameter = parameters.get(differing[0])
         pieces = () if parameter is None else local_shards.local(parameter.detach()).flatten().chunk(PIECES)
         return StateDifference(step, differing[0], groups, message, is_narrow, tuple(digests_of(pieces)))
 

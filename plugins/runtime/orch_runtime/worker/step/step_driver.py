@@ -37,6 +37,7 @@ from orch_runtime.protocol.worker.stepper_tasks import Fetch, Open, Pass, Reduce
 from orch_runtime.worker.checkpoint.joint_save import OpenStep
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.resume.initial_hyperparameters import options_of
+from orch_runtime.worker.resume.schedule_position import Position
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.state.capture import Start, capture
 from orch_runtime.worker.state.carried_values import CarriedValues
@@ -116,6 +117,7 @@ class StepDriver:
         self.curves = curves
         self.exactness = self._state.exactness
         self.epoch = self._state.epoch
+        self.differing_logs = self._state.differing_logs
         self.started = False
 
     @property
@@ -251,12 +253,17 @@ class StepDriver:
         capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
         release_free_memory()  # such as the memory in which the script has built a model that is now on a device
 
-    def train(self, training: Training) -> None:
+    def train(self, training: Training, *, is_own_loop: bool = False) -> None:
         """Record the script's number of epochs, number of samples and batch size, and report them to the leader.
+
+        In a resumed job, these numbers may move the learning rate schedules, but only in the script's own loop. A
+        framework counts steps itself, and ends training by that count.
 
         Raises ConfigurationError if they differ from those of the job that this worker has joined.
         """
         self._state.arrival.compare(training)
+        position = Position(training, self.cursor, self.global_step)
+        self._state.arrival.place_schedules(self._prepared, position, may_move=is_own_loop)
         self.history.training = training
         self._bridge.tell(training=training)
 
@@ -301,6 +308,8 @@ class StepDriver:
             members_cursor = None if results is None else results.parts[0].cursor
             self.contributions.begin_step(ends_epoch=last, members_cursor=members_cursor)
             state.begin(step)
+            if self.gradients.is_loader_loop:  # the forward pass comes before `enter` there
+                self._end.comparison.begin_passes(self._stepper.plan)
             self._update_hold.wait()
             self._bridge.clear_doing()
             return self.global_step
@@ -378,7 +387,8 @@ class StepDriver:
             self.give_way(f"it is at {self.cursor}, the members at {self.work.members_cursor}")
         self._state.settle_old_gradients()
         self.gradients.begin_step()
-        self._end.comparison.begin_passes(self._stepper.plan)
+        if not self.gradients.is_loader_loop:
+            self._end.comparison.begin_passes(self._stepper.plan)
         if self._ranks.size > 1 and self._may_have_no_pass():
             self._tasks.await_local_ranks()  # otherwise the local ranks synchronize in a pass
         with self._bridge as stepper:
@@ -569,6 +579,7 @@ class StepDriver:
             self.give_way("it has caught up to the end of training on other hardware than the members")
         with self._bridge as stepper:
             stepper.loop.leave_loops(why)
+        self._state.arrival.schedules = ()  # a resumed job may end without a loop over batches
         self._state.leave_batches()
         self.gradients.stop_watching()
         self.ending.finish()

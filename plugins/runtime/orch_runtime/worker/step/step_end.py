@@ -169,6 +169,7 @@ class StepEnd:
             stop=votes_to_end and not is_survey,  # a script expects a step in each epoch
             digests=digests,
             rewritten=self.comparison.rewritten(digests),
+            logged_outside=state.differing_logs.uncompared if is_step else {},
             compares=is_scored or ((is_step or state.lineage.drifts) and self.comparison.requests),
             stamp=state.lineage.stamp,
             cursor=state.cursor,
@@ -442,6 +443,9 @@ class StepEnd:
         self._bridge.applied(means, state.cursor)
         state.history.means = means
         state.history.outer = results.sync_means
+        for warning in state.differing_logs.compare(part.logged_outside for part in results.parts):
+            if self._links.is_first:
+                result_warnings.warn(warning)
         self._checkpoints.measures.step(state.global_step - 1, {} if ruling.skips else means)
         counted = dict.fromkeys(totals, (0.0, 0.0)) if ruling.skips else totals
         state.epoch.totals.add(counted, before.size / results.shards)

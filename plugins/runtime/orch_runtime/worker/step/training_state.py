@@ -7,16 +7,14 @@ optimizers when the next batch begins, so that code which the script runs earlie
 """
 
 import logging
-import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from torch import Tensor
 
-from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
@@ -38,13 +36,15 @@ from orch_runtime.worker.blocks.block_training import BlockTraining
 from orch_runtime.worker.checkpoint.storage_format import Stored
 from orch_runtime.worker.checkpoint.stored_blocks import check_layouts
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.differing_logs import DifferingLogs
 from orch_runtime.worker.diagnostics.reproducibility import Reproducibility
 from orch_runtime.worker.owners import Owners
-from orch_runtime.worker.resume.adapt_state import Fitted, fitted
+from orch_runtime.worker.resume.adapt_state import fitted
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch
+from orch_runtime.worker.resume.schedule_position import Position
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.reshard_state import sharded_now
-from orch_runtime.worker.state.capture import Captured, Start, capture, install
+from orch_runtime.worker.state.capture import Captured, Start, capture
 from orch_runtime.worker.state.carried_values import CarriedValues
 from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.history import History
@@ -55,6 +55,7 @@ from orch_runtime.worker.state.snapshot import Sink, Snapshot
 from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.data_position import DataPosition
+from orch_runtime.worker.step.incoming_state import IncomingState, print_remarks
 from orch_runtime.worker.step.logged_means import EpochLog
 from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.view.control_bridge import ControlBridge
@@ -66,93 +67,9 @@ UNKNOWN_HARDWARE = (
     "kind of CPU and accelerator is still the same"
 )
 DECISION_S = 3.0  # the longest wait for the leader to record that joiners need copies
-MOST_REMARKS = 8
 SAVED_KEPT = 3  # a difference puts at most the newest two checkpoints in doubt
 
 logger = logging.getLogger(__name__)
-
-
-@dataclass(slots=True)
-class IncomingState:
-    """A training state from a member or a checkpoint that is not yet loaded into the script's objects.
-
-    It comes with messages for the user, which are printed when it is loaded.
-    """
-
-    state: Blob | None = None  # None once it is installed in the script's objects
-    training: Training | None = None  # the dimensions of the job's loops, until this script's own are known
-    is_from_an_end: bool = False  # it was saved at the end of training, so it precedes the next epoch's code
-    resumed: Fitted | None = None  # how another job's checkpoint was adapted to this script
-    edited_options: str = ""  # see `Fitted`; unlike `resumed`, every worker keeps this
-    left: PartialEpoch | None = None  # the checkpoint's partly read epoch, until the script has found its position
-    restart_reason: str = ""  # why that epoch restarts from its first sample, if it does
-    check: Callable[[], None] = lambda: None  # call before using `state`; it returns only if the state is intact
-
-    def compare(self, here: Training) -> None:
-        """Check that this script's number of epochs, number of samples and batch size (`here`) match the job's.
-
-        Raises ConfigurationError if they differ. Only the first call checks. The check is skipped if orch cannot
-        predict the steps of this script or of the job, for example because a loop is left early.
-        """
-        expected = self.training
-        self.training = None
-        if expected is not None and expected.regular and here.regular and here != expected:
-            raise ConfigurationError(
-                f"the loops of this worker do not match the job's: {_numbers(here)} here, {_numbers(expected)} there; "
-                f"give run.epochs() and run.loader() the same numbers on every worker"
-            )
-
-    def show(self, prepared: Prepared, *, is_epoch_start: bool) -> None:
-        """Load the received state into the script's objects early, so that the code before the next batch sees it.
-
-        Normally the state already includes the effects of that code. So it is loaded again when the batch begins, which
-        keeps those effects from being applied twice.
-
-        There is one exception: the state was saved at the end of a run, and the next batch starts an epoch
-        (`is_epoch_start`). That code has then never run, so the state is loaded only once.
-        """
-        if self.is_from_an_end and is_epoch_start:
-            self.install(prepared)
-        elif self.state is not None:
-            self.check()
-            install(prepared, self.state)
-
-    def install(self, prepared: Prepared) -> None:
-        """Load the training state received from a member or a checkpoint into the script's objects, if there is one.
-
-        Also print any messages for the user that came with the state, and release the received copy.
-        """
-        state, self.state = self.state, None
-        if state is None:
-            return
-        self.check()
-        self.check = lambda: None  # it keeps tensors alive
-        if self.resumed is not None:
-            _print_remarks(self.resumed.remarks(prepared))
-            self.resumed = None
-        if self.restart_reason:
-            result_warnings.warn(self.restart_reason)
-            self.restart_reason = ""
-        install(prepared, state)
-
-    def drop_remarks(self) -> None:
-        """Discard the messages for the user about a resumed checkpoint, because another worker prints them."""
-        self.resumed = None
-        self.restart_reason = ""
-
-
-def _print_remarks(remarks: Sequence[str]) -> None:
-    """Print messages about how a resumed job differs from its checkpoint to stderr.
-
-    Only the first `MOST_REMARKS` are printed. A last line says how many more there are.
-    """
-    more = [f"and {len(remarks) - MOST_REMARKS} more like these"] if len(remarks) > MOST_REMARKS else []
-    for remark in [*remarks[:MOST_REMARKS], *more]:
-        print(f"orch: {remark}", file=sys.stderr, flush=True)
-
-
-def _numbers(training: Training) -> str:
-    return f"{training.epochs} epochs of {training.samples} samples in batches of {training.batch_size}"
 
 
 class TrainingState:
@@ -183,6 +100,7 @@ class TrainingState:
         self.data_position = DataPosition(spec.shards)
         self.lineage = Lineage(spec.mixed_hardware)
         self.epoch = EpochLog()
+        self.differing_logs = DifferingLogs()
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
         self.comparisons = Comparisons()
@@ -308,6 +226,7 @@ class TrainingState:
         if self.arrival.state is not None:
             self.arrival.install(self._prepared)
             self._prepared.leftovers.watch()
+        self.arrival.report()
 
     def begin(self, step: Step, *, sums: bool = True) -> None:
         """Begin `step`, and let joiners and the checkpoint writer copy the training state with which it starts.
@@ -633,7 +552,7 @@ class TrainingState:
         self._read(snapshot, stored)
         self._note_damage(stored.name)
         if not snapshot.stamp.hardware and self._hardware and self._prints_for_all:
-            _print_remarks([UNKNOWN_HARDWARE])
+            print_remarks([UNKNOWN_HARDWARE])
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
@@ -644,7 +563,11 @@ class TrainingState:
         self._curves.resume(self.global_step, stored.name)
         state = Blob(snapshot.state.header, tensors := [*snapshot.state.tensors])
         self.arrival = IncomingState(state, is_from_an_end=bool(snapshot.over), resumed=resumed)
-        self.arrival.edited_options = "" if resumed is None else resumed.edited_options
+        if resumed is not None:
+            assert history.training is not None
+            self.arrival.edited_options = resumed.edited_options
+            self.arrival.schedules = [(state, groups) for state, groups in resumed.optimizers if state.resumed]
+            self.arrival.saved_at = Position(history.training, history.cursor, self.global_step)
         if (borrowed := stored.borrowed) is not None:
             self.arrival.check = lambda: borrowed.repair(tensors, self._prepared.model)
         if not history.cursor.is_epoch_start:

@@ -1,0 +1,110 @@
+"""Real jobs of scripts that make common mistakes, or that use orch's calls in places where other tools allow them."""
+
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from orch_testing.live import LiveJob
+
+pytestmark = pytest.mark.live
+
+SCRIPT = """
+import os, signal
+import torch
+from torch import nn
+import orch_core as orch
+
+run = orch.init()
+worker = os.environ["ORCH_WORKER"]
+data = torch.arange(48)
+model = nn.Sequential(nn.Embedding(48, 4, {embedding}), nn.Linear({width}, 1))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+{assignment}run.prepare(model, optimizer)
+{setup}
+for epoch in run.epochs({epochs}):
+    for x in run.loader(data, batch_size=6):
+        optimizer.zero_grad()
+        loss = model(x).square().mean()
+        loss.backward()
+        optimizer.step()
+{after_step}
+{end}
+"""
+DEFAULTS = {"embedding": "", "width": 4, "assignment": "", "setup": "", "epochs": 2, "end": ""}
+
+
+def run_job(folder, *options, workers=2, after_step="", **parts):
+    script = folder / "train.py"
+    script.write_text(SCRIPT.format(after_step=textwrap.indent(after_step, 8 * " "), **DEFAULTS | parts))
+    with LiveJob(folder, script, workers=workers, shards=workers, options=["--coordinators", "1", *options]) as job:
+        return job.finish(), job
+
+
+@pytest.mark.always
+def test_one_mistake_on_three_workers_prints_one_traceback_and_no_empty_figures(tmp_path):
+    ended, job = run_job(tmp_path, workers=3, width=5)
+    assert ended.code == 1
+    assert ended.output.count("Traceback (most recent call last)") == 1, ended.output
+    assert "steps/s" not in ended.output
+    log = job.home / job.name / "logs" / f"{ended.summary['failure']['worker']}.out"
+    assert "Traceback (most recent call last)" in log.read_text()
+
+
+def test_assigning_the_result_of_prepare_shows_the_right_form_once(tmp_path):
+    ended, _ = run_job(tmp_path, assignment="model, optimizer = ")
+    assert ended.output.count("write `run.prepare(model, optimizer)` without an assignment") == 1, ended.output
+
+
+@pytest.mark.parametrize(
+    "sync", [(), ("--sync", "paramserver", "--sync-opt", "servers=1")], ids=["allreduce", "server"]
+)
+def test_max_norm_is_named_once_although_no_worker_computes_a_second_shard(tmp_path, sync):
+    ended, _ = run_job(tmp_path, *sync, embedding="max_norm=0.5")
+    assert ended.code != 0
+    assert ended.output.count("leave out max_norm") == 1, ended.output
+    assert "orch torchrun" not in ended.output
+
+
+@pytest.mark.always
+def test_values_logged_in_the_scripts_last_line_reach_the_summary_and_the_export(tmp_path):
+    end = 'run.log({"test/accuracy": 0.75, "own": int(worker[1]), f"only_{worker[:2]}": 1})'
+    ended, job = run_job(tmp_path, workers=3, after_step="run.log(own_loss=loss.item())", end=end)
+    assert ended.code == 0, ended.output
+    assert ended.summary["evaluated"].keys() == {"test/accuracy", "own", "only_w0", "only_w1", "only_w2"}
+    assert [warning.split("'")[1] for warning in ended.summary["warnings"]] == ["own_loss", "own"]
+    assert ended.output.count("orch: the workers give run.log() different values") == 2, ended.output
+    export = subprocess.check_output(
+        [sys.executable, "-m", "orch_core.cli.main", "jobs", "export", job.name], env=job.env, text=True
+    ).splitlines()
+    assert dict(zip(export[0].split(","), export[-1].split(","), strict=True))["eval/test/accuracy"] == "0.75"
+
+
+def test_a_resumed_script_that_only_tests_is_told_to_export_the_checkpoint(tmp_path):
+    assert run_job(tmp_path)[0].code == 0
+    ended, _ = run_job(tmp_path, "--resume", epochs=3, setup="model(data); raise SystemExit")
+    assert ended.code == 2, ended.output
+    assert "orch checkpoint export" in ended.summary["failure"]["message"]
+    assert ended.output.count("orch: the script runs its model before run.epochs()") == 1, ended.output
+
+
+OTHER_DATA = 'if not worker.endswith(".1"):\n    data = torch.utils.data.Subset(data, range(47, -1, -1))'
+KILL = 'if worker == "w1.1" and run.step == 2:\n    os.kill(os.getpid(), signal.SIGKILL)'
+
+
+@pytest.mark.always
+def test_a_job_saves_and_fails_if_it_needs_a_worker_that_always_reads_other_data(tmp_path):
+    ended, job = run_job(tmp_path, "--min-workers", "2", setup=OTHER_DATA, after_step=KILL, epochs=1)
+    assert ended.code == 1, ended.output
+    assert ended.summary["failure"]["message"].startswith("3 new workers in a row could not train in slot w1")
+    assert f"saved: step {ended.summary['steps']}" in ended.output
+
+
+def test_a_job_continues_without_a_worker_that_always_reads_other_data(tmp_path):
+    events = tmp_path / "home" / "live" / "events.jsonl"
+    stop = f'if "slot-empty" in open({str(events)!r}).read():\n    run.stop()'
+    ended, _ = run_job(tmp_path, setup=OTHER_DATA, after_step=f"{KILL}\n{stop}", epochs=10**6)
+    assert ended.code == 0, ended.output
+    assert "the job continues without w1" in ended.output
+    assert any("could not train in slot w1" in warning for warning in ended.summary["warnings"])
