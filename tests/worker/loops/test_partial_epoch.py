@@ -17,6 +17,7 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import NEWEST
 from orch_runtime.worker.data.sampling import Sampling
+from orch_runtime.worker.diagnostics.reproducibility import REPEATED_EPOCH
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start
 
 NUMBERS = TensorDataset(torch.arange(20))
@@ -183,6 +184,7 @@ def test_an_epoch_restarts_with_a_message_if_its_samples_have_changed(job, capfd
     every = Counter(int(i) for (i,) in other.get("dataset", NUMBERS))
     assert flat(again) == {1: every, 2: every}
     assert job.done.cursor.samples == 26 + 2 * every.total(), "what was read twice was read"
+    assert (job.done.bit_exact, job.done.inexact) == (False, REPEATED_EPOCH)
     assert job.done.training.steps == job.done.steps or not job.done.training.regular
 
 

@@ -37,6 +37,7 @@ from orch_runtime.worker.state.prepared import Prepared
 LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left behind"
 DIFFERENT = "a new worker got another gradient than the others from the same data"
 OTHER_DATA = "the job has resumed within an epoch, and reads other data there than before"
+REPEATED_EPOCH = "a resume has begun an epoch anew, so some samples were trained on twice"
 OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
 CARRY = (
     "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.worker.diagnostics.reproducibility import REPEATED_EPOCH
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.task_runner import TaskRunner
@@ -102,5 +103,7 @@ class StartingPoint:
         else:
             self._state.data_position.rewind_epoch()
             arrival.restart_reason = offset_or_reason
+            if partial_epoch.cursor.offset:
+                self._state.exactness.why = self._state.exactness.why or REPEATED_EPOCH
             self._state.history.stream = None
             self._state.epoch.restart()
