@@ -700,6 +700,49 @@ def test_orch_stops_hiding_a_file_saved_by_the_script_if_the_script_still_mismat
     assert (seen, job.warnings) == ([0.9, False, 0.9, False], [])
 
 
+# ---------------------------------------------------------------- links
+
+
+def start_numbered_run(number, *, is_atomic=False):
+    os.makedirs(f"runs/{number}")
+    if is_atomic:
+        os.symlink(str(number), "runs/next")
+        os.replace("runs/next", "runs/latest")
+    else:
+        Path("runs/latest").unlink(missing_ok=True)
+        os.symlink(str(number), "runs/latest")
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_link_that_a_later_setup_has_redirected_leads_to_the_frameworks_folder_again(job, is_atomic):
+    for number in range(2):
+        with job.worker(is_killed=True) as outputs:
+            start_numbered_run(number, is_atomic=is_atomic)
+            outputs.declare_folder("runs/0/checkpoints", None)
+            job.train()
+    assert (os.readlink("runs/latest"), job.warnings) == ("0", [])
+    assert sorted(os.listdir("runs")) == ["0", "1", "latest"]
+
+
+def test_a_link_follows_a_resumed_job_whose_framework_writes_to_the_new_folder(job):
+    for number in range(2):
+        with job.worker() as outputs:
+            start_numbered_run(number)
+            outputs.declare_folder(f"runs/{number}", None)
+            job.train()
+        job.start_again(resumes=True)
+    assert (os.readlink("runs/latest"), job.warnings) == ("1", [])
+
+
+def test_a_redirected_link_is_named_if_no_framework_shows_the_right_target(job):
+    for number in range(2):
+        with job.worker(is_killed=True, is_adapted=False):
+            start_numbered_run(number)
+            job.train()
+    assert os.readlink("runs/latest") == "1"
+    assert "has redirected the link runs/latest" in job.warnings[0]
+
+
 # ---------------------------------------------------------------- results that are saved at a stop
 
 

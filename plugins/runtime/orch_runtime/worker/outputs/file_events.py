@@ -46,6 +46,7 @@ class FileEvent(NamedTuple):
         given: The absolute path with symbolic links left unresolved. It can be compared with the `path` of a read.
         source: The old path, if the operation is a rename.
         is_descriptor: Whether the file is opened with `os.open`, which suggests a library's lock or temporary file.
+        link_target: The target of the symbolic link, if the operation creates one.
     """
 
     operation: Operation
@@ -53,6 +54,7 @@ class FileEvent(NamedTuple):
     given: str = ""
     source: str = ""
     is_descriptor: bool = False
+    link_target: str = ""
 
 
 # For each audit event: its operation, and the positions of its path and of that path's directory descriptor.
@@ -155,7 +157,8 @@ def _event_of(name: str, args: tuple[Any, ...]) -> FileEvent:
     if folder_at is None:
         return FileEvent(operation, os.path.realpath(path), given, is_descriptor=args[1] is None)
     source = located(_path(args[0], args[2])) if operation is Operation.RENAME else ""
-    return FileEvent(operation, located(path), given, source)
+    link_target = os.fsdecode(args[0]) if name == "os.symlink" else ""
+    return FileEvent(operation, located(path), given, source, link_target=link_target)
 
 
 def _path(path: Any, folder: int | None) -> str:

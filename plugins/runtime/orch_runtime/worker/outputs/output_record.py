@@ -21,6 +21,7 @@ from orch_core.contracts.ids import MAIN
 
 PATHS_KEPT = 20_000  # beyond that, the folders of further paths are recorded, up to twice as many
 WARNINGS_KEPT = 30
+LINKS_KEPT = 1000  # a set-up may make a link for each file of a data set
 CLOCK_LAG_S = 0.02  # the kernel stamps files with a coarse clock
 FILE = re.compile(r"paths-(?P<run>\d+)-(?P<slot>.+)\.jsonl")
 
@@ -67,6 +68,7 @@ class OutputRecord:
         barriers: For each path created before training, how often the script had by then called a barrier to
             synchronize with the main worker, `w0`.
         made_at: For each folder created during training, the number of steps that were complete at that time.
+        links: For each symbolic link that a set-up has made, the targets that it has had, as an ordered set.
         began_at: The Unix time at which the job first started, before any resume.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether the script trains through a framework such as Lightning, and not with orch's own API.
@@ -84,6 +86,7 @@ class OutputRecord:
         self.uses: dict[str, dict[str, Use]] = {}
         self.barriers: dict[str, int] = {}
         self.made_at: dict[str, int] = {}
+        self.links: dict[str, dict[str, None]] = {}
         self.began_at = started_at
         self.trained_at = math.inf
         self.is_adapted = False
@@ -131,6 +134,12 @@ class OutputRecord:
         """
         if path not in self.made_at and len(self.made_at) < PATHS_KEPT:
             self._write({"made": path.removeprefix(f"{self.root}/"), "step": step})
+
+    def add_link(self, path: str, target: str) -> None:
+        """Record that a set-up points the symbolic link `path` to `target`."""
+        has_room = path in self.links or len(self.links) < LINKS_KEPT
+        if has_room and target not in self.links.get(path, ()):
+            self._write({"link": path.removeprefix(f"{self.root}/"), "to": target})
 
     def add_pause(self, folder: str, since: float) -> None:
         """Record a period in which files that appear in `folder` must not be assumed to come from the training loop.
@@ -244,6 +253,8 @@ class OutputRecord:
                 self.provisional[os.path.join(self.root, path)] = Provisional(*rows)
             case {"made": path, "step": step}:
                 self.made_at.setdefault(os.path.join(self.root, path), step)
+            case {"link": path, "to": target}:
+                self.links.setdefault(os.path.join(self.root, path), {})[target] = None
             case {"warning": text}:
                 self.warnings[text] = None
             case {"path": _}:

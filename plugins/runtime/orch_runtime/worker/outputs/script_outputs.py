@@ -24,6 +24,7 @@ from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
 from orch_runtime.worker.outputs.stopped_results import StoppedResults
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
@@ -115,6 +116,7 @@ class ScriptOutputs:
         self._keeper.adopt(from_all=False)
         self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
         self._setup.put_back()
+        self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
             record.add_pause("/", self._setup.began_at)
@@ -155,6 +157,7 @@ class ScriptOutputs:
             if self._block is not None:
                 self._results.close()
                 self._block.end()
+                self._links.repair()  # a new worker may not have reached its loop
                 self._report_split_folders()
                 self._record.add_pause("/", time.time() + CLOCK_LAG_S)
             self._keeper.put_back()
@@ -197,6 +200,7 @@ class ScriptOutputs:
         """
         if self._is_watching and not is_within(self._record.root, path := os.path.realpath(folder)):
             self._record.add(path, Use.FOLDER | Use.DECLARED)
+            self._links.declare_folder(path)
             if trained_at is not None and self._setting.spec.resume:
                 self._record.add_earlier_training(trained_at)
 
@@ -452,6 +456,7 @@ class ScriptOutputs:
         self._writers.find()
         self._writers.flush()
         self._setup.end()
+        self._links.repair()
         self._retry.succeed()
         self._record.add_training()
         self._is_in_setup = False
@@ -487,6 +492,7 @@ class ScriptOutputs:
             if is_first_try and event.operation is Operation.REMOVE and self._setup.is_output(path):
                 self.retry_setup(f"it would delete {shown(path)}, which other workers may be using")
             self._setup.observe(event)
+            self._links.observe(event)
             if not self._position.has_reached_loops():
                 self._watch_checkpoints(event)
         elif not differences.is_library_cache(self._record, path):
