@@ -10,7 +10,7 @@ that saves and logs, like rank 0 under torchrun.
   give the same gradient, and :mod:`.merge_rules` must be able to merge their other results. :mod:`.trial_passes` and
   :mod:`.shared_trial` run the passes of this test.
 * :mod:`.training` runs the steps, and :mod:`.micro_batches` loads their data. :mod:`.shared_evaluation` distributes
-  evaluation batches among the workers.
+  evaluation batches among the workers. :mod:`.order_generators` and :mod:`.own_generators` make them shuffle alike.
 * :mod:`.custom_loop` runs the steps of a hand-written training loop. :mod:`.accumulating_loop` lets such a loop
   exchange gradients only once per optimizer step.
 * :mod:`.collectives` emulates the script's reduce and gather calls.
@@ -32,7 +32,7 @@ from orch_adapters.custom_loop import CustomLoop
 from orch_adapters.iterator_positions import count_of, idle_iterators
 from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
-from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle
+from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle, warn_of_other_path
 from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
 from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
@@ -41,6 +41,7 @@ from orch_adapters.main_worker.sites import is_output
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
 from orch_adapters.object_changes import APPEND, Snapshot
+from orch_adapters.order_generators import agree_on_order, derived_generator
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.plain_copies import MixedIn, Override, StandsIn
 from orch_adapters.process_count import gpus_of_script
@@ -87,6 +88,7 @@ __all__ = [
     "Window",
     "WriteTurns",
     "adapter_session",
+    "agree_on_order",
     "as_data_loader",
     "avoid_own_checkpoint",
     "call_at",
@@ -100,6 +102,7 @@ __all__ = [
     "current_collectives",
     "curve_name",
     "decide",
+    "derived_generator",
     "fingerprints",
     "from_main",
     "gpus_of_script",
@@ -134,6 +137,7 @@ __all__ = [
     "show_world_size",
     "start",
     "wait_for_main",
+    "warn_of_other_path",
     "watch",
     "world_size_for",
 ]

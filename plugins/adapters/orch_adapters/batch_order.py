@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
 from orch_adapters.object_scopes import drawing
+from orch_adapters.own_generators import OwnGenerators
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Generators, as_rank_zero
 
@@ -33,14 +34,16 @@ class EpochOrder:
     keeps copies of the generators from the start of training. It draws from the copies as the script would without
     orch: once at the start of each loop over any DataLoader, and whenever the sampler shuffles.
 
-    All workers get the same order, because a new worker repeats the draws of earlier epochs. The order also matches a
-    run without orch, unless the model itself draws random numbers.
+    All workers get the same order, because they start from the same states (see :mod:`.order_generators`), and a new
+    worker repeats the draws of earlier epochs. The order also matches a run without orch, unless the model itself draws
+    random numbers.
 
     Args:
         batch_sampler: The loader's batch sampler.
         generator: The loader's own generator, if it has one.
         first: The number of the script's first epoch.
         generators: The global generators when that epoch begins. By default they are taken as they are now.
+        own_generators: The generators of the samplers themselves.
         other_loops: A function that returns how many loops over other loaders have begun before a given epoch.
     """
 
@@ -51,12 +54,14 @@ class EpochOrder:
         generator: torch.Generator | None = None,
         first: int = 0,
         generators: Generators | None = None,
+        own_generators: OwnGenerators | None = None,
         other_loops: Callable[[int], int] = lambda epoch: 0,
     ) -> None:
         self.batch_sampler = batch_sampler
         self._generator = generator
         self._other_loops = other_loops
         self._generators = generators or Generators.now()
+        self._own_generators = own_generators or OwnGenerators({})
         self._epoch = first - 1
         self._loops = 0
         self._batches: list[Any] = []
@@ -73,10 +78,11 @@ class EpochOrder:
 
         The sampler can only move forward, so `epoch` must not decrease from one call to the next.
         """
-        with self._own_generators(), drawing(_chain(self.batch_sampler) if self._epoch < epoch else ()):
+        with self._private_globals(), drawing(sampler_chain(self.batch_sampler) if self._epoch < epoch else ()):
             while self._epoch < epoch:
                 self._begin_next_epoch()
-                self._batches = self._draw(needed=self._epoch == epoch)
+                with self._own_generators.drawing(self._epoch):
+                    self._batches = self._draw(needed=self._epoch == epoch)
         return self._batches
 
     def _begin_next_epoch(self) -> None:
@@ -87,7 +93,7 @@ class EpochOrder:
 
     def _draw(self, *, needed: bool) -> list[Any]:
         _draw_seed(self._generator)
-        parts = _chain(self.batch_sampler)
+        parts = sampler_chain(self.batch_sampler)
         for part in parts:
             if callable(set_epoch := getattr(part, "set_epoch", None)):
                 set_epoch(self._epoch)
@@ -95,7 +101,7 @@ class EpochOrder:
             if type(parts[1]) is RandomSampler and parts[1].generator is None:
                 _draw_seed(None)
                 return []
-            if (type(parts[1]).__module__, type(parts[1]).__name__) in _FOLLOW_FROM_EPOCH:
+            if follows_from_epoch(parts[1]):
                 return []
         if length_hint(self.batch_sampler):
             return [[*batch] for batch in self.batch_sampler]
@@ -108,7 +114,7 @@ class EpochOrder:
         return batches
 
     @contextmanager
-    def _own_generators(self) -> Iterator[None]:
+    def _private_globals(self) -> Iterator[None]:
         outside = Generators.now()
         self._generators.put_back()
         try:
@@ -138,11 +144,12 @@ class OpaqueOrder(EpochOrder):
     def of(self, epoch: int) -> list[Any]:
         while self._epoch < epoch:
             self._generators = self._next_start or self._generators
-            with self._own_generators():
+            with self._private_globals():
                 self._begin_next_epoch()
             self._start = self._generators
-            self._restart()
-            self[0]  # a loader shuffles when it is asked for its first batch
+            with self._own_generators.drawing(self._epoch):
+                self._restart()
+                self[0]  # a loader shuffles when it is asked for its first batch
             self._next_start = self._generators
         return [[number] for number in range(len(self))]
 
@@ -150,7 +157,7 @@ class OpaqueOrder(EpochOrder):
         self._generators = self._start
         self._position = 0
         self._recent = {}
-        with self._own_generators():
+        with self._private_globals():
             if callable(set_epoch := getattr(self.batch_sampler, "set_epoch", None)):
                 set_epoch(self._epoch)
             self._iterator = iter(self.batch_sampler)
@@ -158,7 +165,7 @@ class OpaqueOrder(EpochOrder):
     def __getitem__(self, number: int) -> Any:
         if number < self._position and number not in self._recent:
             self._restart()
-        with self._own_generators():
+        with self._private_globals():
             for batch in islice(self._iterator, max(0, number + 1 - self._position)):
                 self._recent[self._position] = batch
                 self._recent.pop(self._position - 2 * self._kept, None)
@@ -200,7 +207,12 @@ def _draw_seed(generator: torch.Generator | None) -> None:
     torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
 
 
-def _chain(sampler: Any) -> list[Any]:
+def follows_from_epoch(sampler: Any) -> bool:
+    """Return whether the order of `sampler` is known to depend only on the epoch, and not on a generator's state."""
+    return (type(sampler).__module__, type(sampler).__name__) in _FOLLOW_FROM_EPOCH
+
+
+def sampler_chain(sampler: Any) -> list[Any]:
     """Return `sampler` and all samplers that it wraps, outermost first."""
     parts: list[Any] = []
     while sampler is not None and all(part is not sampler for part in parts):

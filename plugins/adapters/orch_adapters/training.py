@@ -44,6 +44,7 @@ from orch_adapters.merge_rules import SAMPLES
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
 from orch_adapters.notices import Notices
 from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
+from orch_adapters.order_generators import agree_on_order
 from orch_adapters.outcome_exchange import OutcomeExchange
 from orch_adapters.outcome_merger import OutcomeMerger
 from orch_adapters.outcomes import Outcome, Piece, count_tokens, joined, summed
@@ -57,7 +58,7 @@ from orch_adapters.trial_schedule import TrialSchedule
 from orch_adapters.variable_table import Path
 from orch_adapters.world_size import check_splits
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_runtime.api.training import Batch, Run, adapter_session, current
+from orch_runtime.api.training import Batch, Generators, Run, adapter_session, current
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
 Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, Any]]]
@@ -152,6 +153,9 @@ class Training:
     def loader(self, loader: Any, accumulation: int, **options: Any) -> MicroBatchLoader:
         """Wrap the script's data loader in a loader that yields one batch per optimizer step.
 
+        Before training, this also gives the generators that order the data the job's states. An adapter that creates
+        its loaders later has to call :func:`agree_on_order` itself.
+
         Args:
             loader: The script's DataLoader, or any iterable with a length.
             accumulation: The number of the loader's batches in a step.
@@ -165,6 +169,10 @@ class Training:
         Raises:
             ConfigurationError: The data cannot be divided among the workers.
         """
+        if self.session.is_in_setup:
+            options |= agree_on_order(self.session, self.run, [loader], Generators.now(), is_plain=options["is_plain"])[
+                0
+            ]
         micro_batch_loader = make_loader(self.session, loader, accumulation, self.ranks, **options)
         micro_batch_loader.decide = self.trials.decide
         self.idle_warning.allows_per_worker_batches &= can_serve_ranks(loader, is_plain=options["is_plain"])

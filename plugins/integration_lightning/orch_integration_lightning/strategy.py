@@ -35,7 +35,7 @@ from orch_integration_lightning import (
 )
 from orch_integration_lightning.logged_curves import LoggedCurves
 from orch_integration_lightning.placeholder import LIGHTNING, MicroBatch, Placeholder
-from orch_integration_lightning.trainer_checkpoints import Files
+from orch_integration_lightning.trainer_checkpoints import Files, agree_on_paths
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
 from orch_integration_lightning.training_data import JobEpochs, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
@@ -259,7 +259,8 @@ class OnOrch(MixedIn):
         super().setup(trainer)  # type: ignore[misc]
         if trainer.state.fn == "fit":
             unsupported_settings.check_optimizers(self.optimizers)
-        self.files = Files(self.run, trainer.checkpoint_callbacks, lambda: self.is_shared)
+            agree_on_paths(trainer.checkpoint_callbacks)
+        self.files = Files(self.run, lambda: self.is_shared)
         for callback in trainer.checkpoint_callbacks:
             if hasattr(callback, "file_exists"):  # Lightning's own method asks the main worker, which may be dead
                 self._replace(callback, "file_exists", functools.partial(self.files.exists, callback))
@@ -295,7 +296,8 @@ class OnOrch(MixedIn):
         if getattr(self.precision_plugin, "scaler", None) is not None:
             run.prepare(self.precision_plugin.scaler)
         run.keep(trainer=Counters(trainer, self.batches), callbacks=Callbacks(trainer), results=Results(trainer))
-        run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)), files=self.files)
+        run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)))
+        run.keep(files=EarlierState(lambda _: None))  # checkpoints up to release 0.1.4 have this entry
         getattr(trainer.datamodule, "hparams", None)  # created at first use, which would count as a change
         self.training.begin(
             scopes={"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
@@ -450,7 +452,6 @@ class OnOrch(MixedIn):
         self._grads = [(parameter, parameter.grad) for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
-        self.files.agree()
 
     def _compute(
         self, rest: tuple[Any, ...], piece: Piece, pieces: Sequence[Piece]

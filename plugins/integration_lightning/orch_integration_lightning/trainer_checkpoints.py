@@ -1,27 +1,56 @@
 """Writing of Lightning's checkpoints by one worker while the others wait, under paths on which all workers agree."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
+from pathlib import PurePath
 from typing import Any
 
+from orch_adapters import claim_folder, say, warn_of_other_path
 from orch_core import Run
 from orch_integration_lightning import provisional_checkpoints
+from orch_runtime.api.training import adapter_session, current
+
+PATH_SETTINGS = ("dirpath", "filename", "CHECKPOINT_NAME_LAST")  # of a ModelCheckpoint
+
+
+def agree_on_paths(callbacks: Sequence[Any]) -> None:
+    """Give the callbacks that write checkpoints the folders and file names that the job's first main worker has chosen.
+
+    Each worker may have picked a free number by itself, as in `lightning_logs/version_3`, so its names may differ. A
+    resumed job keeps the names too, unless the user has changed the script or its arguments.
+    """
+    if not callbacks:
+        return
+    session = adapter_session()
+    program = session.decisions.program
+    own: dict[str, Any] = {"program": program, "paths": [_path_settings(callback) for callback in callbacks]}
+    chosen = session.decisions.hand_down(
+        "the paths of checkpoints", own, lambda earlier: earlier if earlier["program"] == program else own
+    )
+    for callback, settings in zip(callbacks, chosen["paths"], strict=False):
+        for name, value in _path_settings(callback).items():
+            if settings.get(name, value) != value:
+                setattr(callback, name, settings[name])
+                say(current(), f"a checkpoint's {name} stays {settings[name]}, although the script now gives {value}")
+        claim_folder(getattr(callback, "dirpath", None))
+
+
+def _path_settings(callback: Any) -> dict[str, str]:
+    values = {name: getattr(callback, name, None) for name in PATH_SETTINGS}
+    return {name: str(value) for name, value in values.items() if isinstance(value, str | PurePath)}
 
 
 class Files:
-    """The coordinator of the Trainer's checkpoint files: one worker writes them, and all agree on their paths.
+    """The coordinator of the Trainer's checkpoint files, which one worker writes.
 
     Args:
         run: The orch run.
-        callbacks: The callbacks that write checkpoints.
         is_shared: Returns whether the workers can currently wait for each other in a collective call.
     """
 
-    def __init__(self, run: Run, callbacks: list[Any], is_shared: Callable[[], bool]) -> None:
+    def __init__(self, run: Run, is_shared: Callable[[], bool]) -> None:
         self._run = run
         self._is_shared = is_shared
-        self._callbacks = [callback for callback in callbacks if hasattr(callback, "dirpath")]
-        self._agreed = not self._callbacks
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.
@@ -29,22 +58,22 @@ class Files:
         A local file is written under a temporary name and then renamed. A URL or a folder is written directly.
         """
 
-        def act() -> None:
+        def act() -> str:
             if "://" in str(path) or os.path.isdir(path):
                 write(path)
-                return
-            part = f"{path}.part"
-            write(part)
-            os.replace(part, path)
-            provisional_checkpoints.unmark(path)
+            else:
+                part = f"{path}.part"
+                write(part)
+                os.replace(part, path)
+                provisional_checkpoints.unmark(path)
+            return str(path)
 
-        self.once(act)
+        warn_of_other_path(self._run, path, self.once(act))
 
-    def once(self, act: Callable[[], Any]) -> None:
+    def once(self, act: Callable[[], Any]) -> Any:
         if self._is_shared():
-            self._run.once(act)
-        elif self._run.is_main:
-            act()
+            return self._run.once(act)
+        return act() if self._run.is_main else None
 
     def exists(self, callback: Any, _plain: Any, filepath: Any, trainer: Any) -> bool:
         """Return whether a checkpoint's name is taken. This replaces the method `file_exists` of `callback`."""
@@ -53,22 +82,3 @@ class Files:
             return bool(callback._fs.exists(filepath)) and not provisional_checkpoints.is_marked(filepath)
 
         return bool(self._run.once(look)) if self._is_shared() else look()
-
-    def agree(self) -> None:
-        """Make all workers use the main worker's checkpoint folders. Call this after the first step.
-
-        Each worker has picked a free version number by itself, as in `lightning_logs/version_3`, so they may differ.
-        """
-        if self._agreed:
-            return
-        proposed = [str(callback.dirpath) for callback in self._callbacks] if self._run.is_main else []
-        for folders in self._run.gather(proposed):
-            for callback, folder in zip(self._callbacks, folders, strict=False):
-                callback.dirpath = folder
-                self._agreed = True
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"agreed": self._agreed}
-
-    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        self._agreed = saved["agreed"]

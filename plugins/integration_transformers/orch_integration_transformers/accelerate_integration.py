@@ -202,7 +202,7 @@ class OnOrch(CountsRanks, Accelerator):
             data_loader.dataset, IterableDataset
         )
         if self.ranks and is_shuffled and not self.use_seedable_sampler:
-            sampler.generator = torch.Generator().manual_seed(int(torch.empty((), dtype=torch.int64).random_()))  # type: ignore[union-attr]
+            sampler.generator = orch_adapters.derived_generator()  # type: ignore[union-attr]
         return super().prepare_data_loader(data_loader, *args, **options)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
@@ -317,34 +317,36 @@ class OnOrch(CountsRanks, Accelerator):
                 state_folders.delete_own(folder, self.run.name)
             return str(super(OnOrch, self).save_state(output_dir, *args, **options))
 
-        self._once(write, sys._getframe(1))
+        self._once(write, folder or output_dir, sys._getframe(1))
         config.iteration = number + 1
         return folder or Path(output_dir)
 
-    def save_model(self, *args: Any, **options: Any) -> None:
-        self._once(lambda: super(OnOrch, self).save_model(*args, **options), sys._getframe(1))
+    def save_model(self, model: Any, save_directory: Any, *args: Any, **options: Any) -> None:
+        save = functools.partial(super().save_model, model, save_directory, *args, **options)
+        self._once(save, save_directory, sys._getframe(1))
 
     def _mark_folder(self, _models: Any, _weights: Any, folder: str) -> None:
         if self.project_configuration.automatic_checkpoint_naming:
             state_folders.mark(Path(folder), self.run.name)
 
-    def _once(self, act: Callable[[], Any], frame: FrameType) -> None:
-        """Run the save function `act` on one worker while the others wait.
+    def _once(self, act: Callable[[], Any], path: Any, frame: FrameType) -> None:
+        """Run the save function `act`, which writes to `path`, on one worker while the others wait.
 
         If the other workers may not reach the call at `frame`, only the main worker runs `act`, and nobody waits.
         """
         self.loops.epochs.end_if_left()
 
-        def write() -> None:
+        def write() -> str:
             self._is_writing = True
             try:
                 with process_identity.as_main():
                     act()
             finally:
                 self._is_writing = False
+            return str(path)
 
         if not (self.loops.counted is not None or process_identity.is_alone() or is_for_main(frame)):
             with self.loops.write_turns.suspended():
-                self.run.once(write)
+                orch_adapters.warn_of_other_path(self.run, path, self.run.once(write))
         elif self.run.is_main:
             write()

@@ -20,6 +20,7 @@ from orch_adapters import (
     Window,
     WriteTurns,
     adapter_session,
+    agree_on_order,
     decide,
     fingerprints,
     say,
@@ -56,6 +57,7 @@ class CustomLoops:
         self._window: Window | None = None  # with per-worker batches and accumulation
         self._loaders: dict[int, tuple[Any, MicroBatchLoader]] = {}  # by the id of the script's loader
         self._order: dict[str, Any] = {}
+        self._generators: dict[int, dict[str, Any]] = {}  # further arguments of each first loader's order, by its id
         self._first_loaders: list[Any] = []
         self._pass: Callable[[], Generator[Any] | None] = lambda: None  # a weak reference, so that `break` closes it
         self._read: tuple[Any, Any, int] = None, None, 0  # the newest pass's loader, loop and epoch
@@ -76,6 +78,11 @@ class CustomLoops:
             names = names - {path[-1] for path in fingerprints(frame).keys() - start.values.keys() if len(path) == 2}
         self.was_loaded = decide(LOADS, self.was_loaded)
         self.training = training = Training(run, frame)
+        self._first_loaders = [*accelerator._dataloaders]
+        # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
+        generators = Generators.seeded(run.seed) if self.was_loaded else start.generators
+        orders = agree_on_order(training.session, run, self._first_loaders, generators, is_plain=True)
+        self._generators = dict(zip(map(id, self._first_loaders), orders, strict=True))
         if training.ranks > 1 and accelerator.gradient_accumulation_steps > 1:
             self._window = Window(training, self._place_in_window)
         training.main_statements.framework_objects = lambda: [
@@ -94,12 +101,9 @@ class CustomLoops:
             training.state.backdate(start.values, fingerprints(frame))
         self._unrestored = UnrestoredState(training)
         training.reports.deliver = accelerator.send_to_trackers
-        self._first_loaders = [*accelerator._dataloaders]
-        # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
-        generators = Generators.seeded(run.seed) if self.was_loaded else start.generators
         first = 0 if self.was_loaded else min(first, decide("the first epoch", first))
         others = self.epochs.other_loops
-        self._order = {"generators": generators, "first": first, "other_loops": others.before}
+        self._order = {"first": first, "other_loops": others.before}
         others.begin(first, others.counted - start.other_loops)
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
@@ -278,7 +282,7 @@ class CustomLoops:
                 1,
                 is_plain=True,
                 batch_sampler=batches_of_ranks(loader, ranks, self._accelerator),
-                **(self._order if is_first else {"first": self._run.epoch}),
+                **(self._order | self._generators[id(loader)] if is_first else {"first": self._run.epoch}),
             )
             self._loaders = {key: pair for key, pair in self._loaders.items() if pair[0] in self._first_loaders}
             self._loaders[id(loader)] = loader, orch_loader

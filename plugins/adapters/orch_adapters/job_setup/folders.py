@@ -13,10 +13,11 @@ from typing import Any
 
 from orch_adapters.job_setup import timestamps
 from orch_adapters.job_setup.decisions import SETUP_END, name_here, name_in_run, session_in_setup
-from orch_runtime.api.training import AdapterSession, FileEvent, Operation, listening
+from orch_runtime.api.training import AdapterSession, FileEvent, Operation, Run, listening, warn_about_result
 
 _replaced: dict[str, str] = {}  # maps the job's value of a setting to the script's value that it has replaced
 _until_training = ExitStack()
+_has_warned_of_path = False
 
 
 def settle(owner: object, *attributes: str) -> None:
@@ -74,6 +75,18 @@ def claim_folder(folder: Any) -> None:
 
     _until_training.callback(link)
     _until_training.enter_context(listening(link))
+
+
+def warn_of_other_path(run: Run, path: Any, written: str | None) -> None:
+    """Warn once if another worker has saved under the name `written` what the main worker's script calls `path`."""
+    global _has_warned_of_path
+    is_other = written is not None and os.path.realpath(written) != os.path.realpath(path)
+    if run.is_main and is_other and not _has_warned_of_path:
+        _has_warned_of_path = True
+        warn_about_result(
+            f"the script names its checkpoints differently on each worker, so {path} was saved as {written}, and "
+            f"later ones may be misplaced too: choose names that depend only on the script's arguments and the step"
+        )
 
 
 def end_setup() -> None:

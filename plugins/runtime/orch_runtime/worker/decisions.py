@@ -51,6 +51,7 @@ class Decisions:
         self._read_origin = read_origin
         self._is_local = setting.alone or setting.spec.procs_per_worker > 1
         self._warned: set[str] = set()
+        self._handed_down: dict[str, str] = {}
 
     @property
     def began_at(self) -> float:
@@ -64,6 +65,11 @@ class Decisions:
     def is_from_earlier_release(self) -> bool:
         """Whether the job began under orch 0.1.1 or earlier, and so must keep forming batches as that release did."""
         return bool(self._inherited["earlier_release"])
+
+    @property
+    def program(self) -> str:
+        """A digest of the script's code and arguments, which changes when the user edits them."""
+        return f"{self._of_program('')}{self._run_metadata.get('source')}"
 
     def get(self, name: str) -> Any:
         """Return the value on which the workers have agreed for `name`, or None if there is none yet.
@@ -119,6 +125,31 @@ class Decisions:
             bridge.wait_until(lambda: name in bridge.decided or not bridge.main_prepares)
         return self._settle(name, value)
 
+    def hand_down(self, name: str, value: T, update: Callable[[T], T]) -> T:
+        """Let the main worker choose the value of `name` as `follow_main` does, and save it in checkpoints.
+
+        A new job uses `value`. After `orch update` or a resume, it uses the result of calling `update` with the value
+        that the job has had so far, because only the caller can tell which parts of it the user has changed.
+        """
+        earlier = self._earlier_value(name)
+        is_open = self._of_program(name) not in self._known
+        proposal = update(earlier) if is_open and earlier is not None else value
+        # None stands for the earlier value, so that a large one is not in the cluster state twice.
+        chosen = self.follow_main(name, None if proposal == earlier else proposal)
+        result = earlier if chosen is None else chosen
+        self._handed_down[STATE_PREFIX + name] = json.dumps(result)
+        return cast(T, result)
+
+    def _earlier_value(self, name: str) -> Any:
+        """Return what `hand_down` has chosen for `name` before the present code and arguments, or None."""
+        value = self.get(STATE_PREFIX + name)
+        for key, text in self._known.items():
+            if key == self._of_program(name):
+                break
+            if key.startswith(PROGRAM_PREFIX) and key.endswith(f" {name}") and text != "null":
+                value = json.loads(text)
+        return value
+
     def record(self, name: str, value: object) -> None:
         """Propose that all workers use `value` for `name`, and return without waiting for the leader's answer."""
         self._bridge.add_decisions({name: json.dumps(value)}, are_final=False)
@@ -149,7 +180,7 @@ class Decisions:
         if "_inherited" not in vars(self):  # the script uses no framework
             return {}
         lasting = {name: text for name, text in self._known.items() if name != SETUP and name[0] != PROGRAM_PREFIX}
-        return {SETUP: {**self._inherited, "decisions": lasting | self._inherited["decisions"]}}
+        return {SETUP: {**self._inherited, "decisions": lasting | self._inherited["decisions"] | self._handed_down}}
 
     def _of_program(self, name: str) -> str:
         return f"{PROGRAM_PREFIX}{self._run_metadata['args']}{self._run_metadata.get('code', '')[:8]} {name}"
