@@ -41,7 +41,7 @@ def explain(errors: Sequence[str], mode: str, folder: Path) -> str:
         folder: The run's folder, which must still exist.
     """
     lacks_path = mode in REFUSALS and any(SQLITE_REFUSAL in line for line in errors)
-    for line, number in product(errors, REFUSALS.get(mode, ())):
+    for line, number in product(reversed(errors), REFUSALS.get(mode, ())):  # a cause may name a temporary file
         if os.strerror(number) not in line:
             continue
         names = QUOTED.findall(line) or [name for name in BARE.findall(line) if not name.endswith("Error")][-1:]
