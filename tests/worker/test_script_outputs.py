@@ -770,6 +770,34 @@ def test_a_model_that_the_script_saves_on_an_early_stop_gets_a_warning_and_is_re
     assert (torch.load("saved/model.pt"), os.listdir("saved"), job.warnings) == (9, ["model.pt"], [])
 
 
+@pytest.mark.parametrize(
+    ("slot", "name"), [("w0", "final.pt"), ("w1", "final.pt"), ("w0", "a.safetensors"), ("w0", "out/a.safetensors")]
+)
+def test_a_model_that_any_worker_saves_after_its_own_loop_was_stopped_is_named(job, slot, name):
+    os.makedirs("out")
+    with job.worker(slot, is_adapted=False):
+        job.train()
+        job.step = 3
+        job.end(is_stopped=True)
+        os.makedirs("out", exist_ok=True)
+        (torch.save if name.endswith(".pt") else safetensors.torch.save_file)({"weight": torch.ones(1)}, name)
+    (warning,) = job.warnings
+    assert warning.startswith("the job was stopped at step 3")
+    assert warning.endswith(f"It has written: {name}")
+
+
+def test_a_model_from_a_frameworks_last_hook_is_named_at_a_stop_and_left_in_place_at_the_resume(job):
+    with job.worker() as outputs:
+        job.train()
+        job.end(is_stopped=True)
+        torch.save("partly trained", "hook.pt")
+        outputs.begin_results(is_stopped=True, is_only_writer=True)
+    assert job.warnings.pop().endswith("It has written: hook.pt")
+    job.start_again(resumes=True)
+    run_end(job, "assert os.path.exists('hook.pt')", step=9, is_stopped=False)
+    assert job.warnings == []
+
+
 def test_a_model_saved_on_an_early_stop_is_kept_with_a_warning_if_the_resumed_job_saves_to_another_name(job):
     run_end(job, "torch.save(step, f'model-{step}.pt')", step=3, is_stopped=True)
     run_end(job, "torch.save(step, f'model-{step}.pt')", step=9, is_stopped=False)

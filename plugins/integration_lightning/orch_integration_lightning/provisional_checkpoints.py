@@ -7,9 +7,10 @@ and write ``last-v1.ckpt``. A hidden file beside it lets the same job replace it
 from contextlib import suppress
 from pathlib import Path
 
-from orch_runtime.api.training import adapter_session
+from orch_runtime.api.training import adapter_session, unobserved
 
 
+@unobserved()
 def mark(path: str) -> None:
     try:
         _marker(path).write_text(_identity(path))

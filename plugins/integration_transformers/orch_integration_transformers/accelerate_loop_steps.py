@@ -186,7 +186,7 @@ class CustomLoops:
         self._is_asking = True
         self._repeater.end_pass(sys._getframe(2))
         session = training.session
-        if session.is_epoch_interrupted and session.spec.checkpoint and self.epochs.has_epoch_end(reader):
+        if session.is_epoch_interrupted and session.spec.checkpoint:
             self.epochs.leave_script()
 
     def _original_loader(self, loader: Any) -> Any:

@@ -302,10 +302,6 @@ class ScriptEpochs:
         if not (self._is_unread and self.outer_name):
             self.other_loops.count()
 
-    def has_epoch_end(self, reader: Reader) -> bool:
-        """Return whether the script may have end-of-epoch code: any call after its loop over the batches."""
-        return self._counting is None or detection.calls_after(reader.loop, self._counting.at.loop)
-
     # ---------------------------------------------------------------- leaving the loops
 
     def _leave(self, position: Position, *, is_on_purpose: bool) -> None:

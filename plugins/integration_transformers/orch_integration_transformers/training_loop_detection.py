@@ -166,14 +166,6 @@ def following(path: str, loop: Loop) -> list[ast.stmt]:
     return next((block[block.index(loop) + 1 :] for block in blocks if isinstance(block, list) and loop in block), [])
 
 
-def calls_after(inner: Loop | None, outer: Loop) -> bool:
-    """Return whether an iteration of `outer` may call anything after the loop `inner`."""
-    if inner is None or inner not in outer.body:
-        return True
-    rest = [*inner.orelse, *outer.body[outer.body.index(inner) + 1 :]]
-    return any(isinstance(node, ast.Call) for statement in rest for node in ast.walk(statement))
-
-
 @functools.cache
 def names_in(loop: Loop) -> set[str]:
     """Return the variables and attributes that the loop and the functions that it calls mention."""

@@ -15,6 +15,7 @@ SCRIPT = Path(__file__).parent / "scripts" / "draws_once.py"
 @pytest.mark.always
 def test_a_resumed_job_and_its_replacement_keep_the_order_of_plain_python(tmp_path):
     assert 8 < run_project(tmp_path, SCRIPT, STOP_AT="10").summary["steps"] < 16
+    assert not (tmp_path / "result.json").exists(), "a stopped script exits before its final save"
     found, ended = on_orch(tmp_path, SCRIPT, deaths="0@19", options=["--resume", "--min-workers", "2"])
     assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT), abs=1e-5), ended.output
     assert (ended.summary["bit_exact"], ended.summary["warnings"]) == (True, [])

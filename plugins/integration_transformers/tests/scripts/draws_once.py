@@ -49,6 +49,7 @@ validation = DataLoader(data, batch_size=32, generator=generator)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader)
 step = 0
 for _ in range(3):
+    next(iter(validation))
     for x in loader:
         accelerator.backward((model(x) - x[:, :1].square()).square().mean())
         optimizer.step()
@@ -57,6 +58,5 @@ for _ in range(3):
         die_at(step)
         if str(step) == os.environ.get("STOP_AT"):
             current().stop()
-    next(iter(validation))
 if accelerator.is_main_process:
     Path("result.json").write_text(json.dumps(model.weight.tolist()))

@@ -120,8 +120,10 @@ class Reporter:
 
     def finished(self, resumed_at: GlobalStep) -> None:
         """Record that all workers have agreed to end training. Without `orch run`, also write the job's summary."""
-        self._outputs.end_training(is_stopped=self._bridge.news.is_stopped)
+        done = self._bridge.read().status.done
+        is_complete = done is not None and not done.stopped  # the request to stop may have come after the last step
+        self._outputs.end_training(is_stopped=self._bridge.news.is_stopped and not is_complete)
         if self._guard is not None:
             self._guard.training_ended()
-        if self._bridge.read().status.done is not None:
+        if done is not None:
             self.summary.write(JobStatus.FINISHED, resumed_at)  # the status "stopped" is reserved for `orch stop`

@@ -154,8 +154,8 @@ class ScriptOutputs:
         else:
             self._flush()
             self._training.stopped_epoch.close(self._position.step())
+            self._results.close(is_main=self._block is not None)
             if self._block is not None:
-                self._results.close()
                 self._block.end()
                 self._links.repair()  # a new worker may not have reached its loop
                 self._report_split_folders()
@@ -378,6 +378,7 @@ class ScriptOutputs:
         self._flush()
         if is_stopped:
             self._training.stopped_epoch.is_running = True
+            self._results.begin(self._position.step())
         else:
             self._training.stopped_epoch.close(self._position.step())
         if self._block is not None and self._block.present is None:
@@ -394,6 +395,7 @@ class ScriptOutputs:
             self._results.make_room()
         if is_stopped:
             self._results.begin(self._position.step())
+            self._results.note_return()
 
     @contextmanager
     def for_job(self, *, on_all_workers: bool = False) -> Iterator[None]:
@@ -500,6 +502,7 @@ class ScriptOutputs:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
+            if is_script:
                 self._results.observe(event)
             self._training.observe(event, is_script=is_script)
         if event.operation in OPENS and is_script and not event.is_descriptor:

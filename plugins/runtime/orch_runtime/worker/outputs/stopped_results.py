@@ -1,11 +1,11 @@
 """Handling of the final result files that a script saves although its job was stopped before training was complete.
 
-When the user stops a job, a framework's training call returns normally. The script then saves a partly trained model as
-if it were final, and orch warns about that.
+When the user stops a job, the script's loop or its framework's training call ends normally. The script then saves a
+partly trained model as if it were final, and orch warns about that.
 
-Many scripts refuse to overwrite a saved model. So the resumed job moves those files away before the script saves again,
-except for any that were modified since the stop. If the script does not write a new version of a file, orch restores
-the old one and warns.
+Many scripts refuse to overwrite a saved model. So the resumed job moves away the files that were saved after a
+framework's training call had returned, except for any that were modified since the stop. If the script does not write a
+new version of a file, orch restores the old one and warns.
 """
 
 import json
@@ -30,7 +30,8 @@ Stamps = dict[str, list[int]]  # the size and the time of change of each file
 class StoppedResults:
     """A record of the final results, such as a partly trained model, that a script saves when its job is stopped.
 
-    The main worker stores it in `file`, so that the resumed job can replace those results.
+    Every worker names the files that it has written. The main worker also stores the record in `file`, so that the
+    resumed job can replace those results.
 
     A record from before the Unix time `first_run` belongs to an earlier job of the same name, and is ignored.
     """
@@ -41,6 +42,9 @@ class StoppedResults:
         self._first_run = first_run
         self._stopped_at: int | None = None  # the step, while the code after training runs at a stop
         self._began_at = 0.0
+        self._has_returned = False  # from a framework's training call
+        self._of_hooks: set[str] = set()  # the paths that were created before that
+        self._folders: set[str] = set()  # which the script has made, or made sure of
         self._written: set[str] = set()
         self._created: set[str] = set()
         self._reads: set[str] = set()  # of older files, since the newest path was created
@@ -50,8 +54,19 @@ class StoppedResults:
 
     def begin(self, step: int) -> None:
         """Start recording the files that the script saves, because the job was stopped after `step` steps."""
-        self._stopped_at = step
-        self._began_at = time.time()
+        if self._stopped_at is None:
+            self._stopped_at = step
+            self._began_at = time.time()
+
+    def note_return(self) -> None:
+        """Record that a framework's training call has returned.
+
+        A resumed job may set aside only what is created from now on. Earlier files come from the framework's last
+        hooks, which run again before the resumed job makes room.
+        """
+        self._has_returned = True
+        self._of_hooks = self._created
+        self._created = set()
 
     def observe(self, event: FileEvent) -> None:
         """Record a file operation that the script performs after its training was stopped early.
@@ -59,7 +74,7 @@ class StoppedResults:
         Appends are ignored here, because `StoppedEpoch` handles them.
         """
         path = event.path
-        is_full = len(self._written) + len(self._reads) >= PATHS_KEPT
+        is_full = len(self._written) + len(self._reads) + len(self._folders) >= PATHS_KEPT
         if self._stopped_at is None or event.is_descriptor or event.operation is Operation.APPEND or is_full:
             return
         if event.operation is Operation.READ:
@@ -71,7 +86,9 @@ class StoppedResults:
             earlier_reads = self._reads
             self._reads = set()
             self._sources[path] = earlier_reads, self._reads
-        if event.operation is not Operation.MAKE_FOLDER and not os.path.isdir(path):
+        if event.operation is Operation.MAKE_FOLDER:
+            self._folders.add(path)
+        elif not os.path.isdir(path):
             self._written.add(path)
 
     def _backups(self) -> set[str]:
@@ -105,7 +122,7 @@ class StoppedResults:
             with suppress(OSError):
                 remove(entry)
 
-    def close(self) -> None:
+    def close(self, *, is_main: bool) -> None:
         """Warn about result files that come from a partly trained model. Call this once the script has ended.
 
         A script saves such files when its job is stopped early. If this run was stopped, its files are recorded, so
@@ -121,15 +138,23 @@ class StoppedResults:
         if self._stopped_at is None:
             return
         text = f"the job was stopped at step {self._stopped_at}, so the code after training had a partly trained model"
-        if saved := _outermost({*filter(os.path.lexists, self._written | self._created)}):
+        paths = self._written | self._created | self._of_hooks | (self._unobserved_models() if is_main else set())
+        if saved := _outermost({*filter(os.path.lexists, paths)}):
             result_warnings.warn(f"{text}. It has written: {listed(saved)}", is_lasting=False)
-        else:
+        elif self._has_returned:
             print(f"orch: {text}", file=sys.stderr, flush=True)
+        if not self._has_returned:
+            return
         replaceable = {*_outermost(self._created)} - self._backups()
         created = {path: stamps for path in replaceable if self._are_new(stamps := _stamps(path))}
         record = {"at": self._began_at, "root": os.getcwd(), "step": self._stopped_at, "created": created}
         with suppress(OSError):
             self._file.write_text(json.dumps(record))
+
+    def _unobserved_models(self) -> set[str]:
+        """Return the safetensors files that were written since the stop. Their native writer is not observed."""
+        files = (str(file) for folder in (os.getcwd(), *self._folders) for file in Path(folder).glob("*.safetensors"))
+        return {file for file in files if self._are_new(_stamps(file))}
 
     def _are_new(self, stamps: Stamps) -> bool:
         """Return whether all of the given files were last modified after the job was stopped.
