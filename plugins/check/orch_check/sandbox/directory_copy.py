@@ -35,7 +35,8 @@ def enter(folder: Path) -> None:
 def _copy(source: Path, target: Path, scratch: Path) -> None:
     """Make a partial copy of a tree, without the folder `scratch`, which contains the copy."""
     target.mkdir(parents=True)
-    for entry, part in partial_copy.select(source, partial_copy.MOST_ENTRIES, [scratch]):
+    # A link to a large folder would let the script's new files, and its atomic saves, reach the real folder.
+    for entry, part in partial_copy.select(source, partial_copy.MOST_ENTRIES, [scratch], enters_large=True):
         new = target / entry.relative_to(source)
         if part is Part.FOLDER:
             new.mkdir()

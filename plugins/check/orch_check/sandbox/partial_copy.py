@@ -8,7 +8,7 @@ from enum import Enum, auto
 from itertools import islice
 from pathlib import Path
 
-MOST_ENTRIES = 5000  # of a copy; a subfolder with more entries is not entered
+MOST_ENTRIES = 5000  # of a copy, and of a subfolder that an overlay's copy enters
 FOLDER_SHARE = 0.2  # of a copy's entries, for one folder, so that a data set leaves room for the folders beside it
 LARGEST_FILE_BYTES = 1 << 20
 MOST_BYTES = 256 << 20
@@ -22,11 +22,15 @@ class Part(Enum):
     ORIGINAL = auto()  # a reference to the entry itself
 
 
-def select(top: Path, most_entries: int, left_out: Collection[Path]) -> Iterator[tuple[Path, Part]]:
+def select(
+    top: Path, most_entries: int, left_out: Collection[Path], *, enters_large: bool = False
+) -> Iterator[tuple[Path, Part]]:
     """Yield the entries below `top` breadth first, each with its part in a copy of about `most_entries` entries.
 
-    A folder is either listed completely or not entered. The folders in `left_out` are never entered.
+    A folder is either listed completely or not entered. The folders in `left_out` are never entered. Nor is a
+    subfolder with more than MOST_ENTRIES entries, unless `enters_large` is true.
     """
+    most_in_folder = None if enters_large else MOST_ENTRIES
     entries_left = most_entries
     bytes_left = MOST_BYTES
     waiting = deque([top])
@@ -34,7 +38,7 @@ def select(top: Path, most_entries: int, left_out: Collection[Path]) -> Iterator
         folder = waiting.popleft()
         if folder == top:
             entries = _entries(top, None) or []
-        elif entries_left > 0 and folder not in left_out and (listed := _entries(folder, MOST_ENTRIES)) is not None:
+        elif entries_left > 0 and folder not in left_out and (listed := _entries(folder, most_in_folder)) is not None:
             entries = listed
             yield folder, Part.FOLDER
         else:
