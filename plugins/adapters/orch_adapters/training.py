@@ -170,9 +170,8 @@ class Training:
             ConfigurationError: The data cannot be divided among the workers.
         """
         if self.session.is_in_setup:
-            options |= agree_on_order(self.session, self.run, [loader], Generators.now(), is_plain=options["is_plain"])[
-                0
-            ]
+            [order] = agree_on_order(self.session, self.run, [loader], Generators.now(), is_plain=options["is_plain"])
+            options |= order
         micro_batch_loader = make_loader(self.session, loader, accumulation, self.ranks, **options)
         micro_batch_loader.decide = self.trials.decide
         self.idle_warning.allows_per_worker_batches &= can_serve_ranks(loader, is_plain=options["is_plain"])

@@ -145,3 +145,14 @@ def test_a_main_worker_that_joins_at_the_end_sends_its_own_evaluation_and_report
     assert (tmp_path / "evaluations.log").read_text().split() == ["4", "8", "8"]
     first, last = (float((tmp_path / f"step-{step}").read_text()) for step in (1, 8))
     assert json.loads((tmp_path / "out/train_results.json").read_text())["train_runtime"] > last - first
+
+
+def test_a_resumed_script_that_numbers_its_folders_is_told_where_its_earlier_checkpoints_are(tmp_path):
+    script = TRAINER.with_stem("numbered_runs")
+    assert run_project(tmp_path, script).summary["steps"] < 12
+    ended = run_project(tmp_path, script, options="--resume")
+    assert (ended.code, ended.summary["steps"]) == (0, 12), ended.output[-5000:]
+    [warning] = ended.summary["warnings"]
+    assert "gives output_dir runs/2, so the job's earlier files stay behind in runs/1" in str(warning)
+    assert (tmp_path / "runs/1/checkpoint-2").is_dir()
+    assert (tmp_path / "runs/2/checkpoint-12").is_dir()

@@ -35,7 +35,9 @@ def settle(owner: object, *attributes: str) -> None:
     proposal = {name: _lasting(session, f"{place} {name}", text) for name, text in texts.items()}
     decided = session.decisions.follow_main(name_in_run(label), proposal)
     for name, value in script_values.items():
-        if (text := decided.get(name, texts[name])) == texts[name]:
+        text = decided.get(name, texts[name])
+        _warn_if_moved(session, f"{place} {name}", name, text)
+        if text == texts[name]:
             continue
         if not any(now in texts[name] for now, _ in timestamps.formatted):
             session.decisions.record(f"{place} {name}", text)  # it differs between processes, so a resume keeps it
@@ -119,6 +121,24 @@ def _lasting(session: AdapterSession, name: str, text: str) -> str:
     if timestamps.has_time_of_library(text):
         return session.decisions.decide(name, text)
     return session.decisions.get(name) or timestamps.as_in_first_run(text)
+
+
+def _warn_if_moved(session: AdapterSession, key: str, name: str, text: str) -> None:
+    """Warn if the same script with the same arguments has chosen another folder for the setting `name` at a resume.
+
+    The script may number its runs, or the user may have edited a configuration file. orch cannot tell these apart, and
+    keeping the old folder could overwrite a finished model that the user wants to keep. So the job moves, and says so.
+    """
+    if not (session.is_main and name.endswith("_dir")):
+        return
+    program = session.decisions.program
+    first_program, first_text = session.decisions.decide(f"first {key}", [program, text])
+    if first_program == program and first_text != text:
+        old, new = (path.replace("\0", os.getcwd()) for path in (first_text, text))
+        warn_about_result(
+            f"the script now gives {name.strip('_')} {new}, so the job's earlier files stay behind in {old}. "
+            f"If the script numbers its runs, choose the folder by an argument instead"
+        )
 
 
 def _portable(path: Any) -> str:
