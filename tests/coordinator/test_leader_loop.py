@@ -457,6 +457,20 @@ def test_training_progress_is_published_periodically_and_never_committed_to_the_
     asyncio.run(scenario())
 
 
+def test_the_final_state_is_published_with_current_progress_however_recent_the_previous_report_is() -> None:
+    async def scenario() -> None:
+        async with on(Stage()) as stage:
+            await elected(stage)
+            stage.leader.post(worker_status("w0.1", 1))
+            await await_until(lambda: stage.board.progress is not None)
+            stage.leader.post(replace(worker_status("w0.1", 2), evaluated={"accuracy": 0.5}, evaluated_at=0))
+            await stage.leader.command("stop", {})
+            await await_until(lambda: stage.cluster_state.status is JobStatus.STOPPED)
+            assert stage.board.progress.evaluated == {"accuracy": 0.5}
+
+    asyncio.run(scenario())
+
+
 def test_an_idle_leader_still_sends_heartbeats() -> None:
     async def scenario() -> None:
         async with on(Stage()) as stage:

@@ -392,6 +392,10 @@ class _LeaderLoop:
     async def _publish(self, cluster_state: ClusterState) -> None:
         self._board.put(await self._commit(cluster_state))
         self._news = True
+        if cluster_state.status.final:
+            # The summary is written as soon as this state arrives, so the last logged values must travel with it.
+            self._published_at = float("-inf")
+            self._publish_progress()
 
     async def _commit(self, cluster_state: ClusterState) -> ClusterState:
         before = self._leader_state.cluster_state
