@@ -5,13 +5,14 @@ import sys
 import textwrap
 
 import pytest
+import torch
 
 from orch_testing.live import LiveJob
 
 pytestmark = pytest.mark.live
 
 SCRIPT = """
-import os, signal
+import os, signal, sys, time
 import torch
 from torch import nn
 import orch_core as orch
@@ -30,14 +31,16 @@ for epoch in run.epochs({epochs}):
         loss.backward()
         optimizer.step()
 {after_step}
+{after_epoch}
 {end}
 """
 DEFAULTS = {"embedding": "", "width": 4, "assignment": "", "setup": "", "epochs": 2, "end": ""}
 
 
-def run_job(folder, *options, workers=2, after_step="", **parts):
+def run_job(folder, *options, workers=2, after_step="", after_epoch="", **parts):
     script = folder / "train.py"
-    script.write_text(SCRIPT.format(after_step=textwrap.indent(after_step, 8 * " "), **DEFAULTS | parts))
+    parts |= {"after_step": textwrap.indent(after_step, 8 * " "), "after_epoch": textwrap.indent(after_epoch, 4 * " ")}
+    script.write_text(SCRIPT.format(**DEFAULTS | parts))
     with LiveJob(folder, script, workers=workers, shards=workers, options=["--coordinators", "1", *options]) as job:
         return job.finish(), job
 
@@ -108,3 +111,54 @@ def test_a_job_continues_without_a_worker_that_always_reads_other_data(tmp_path)
     assert ended.code == 0, ended.output
     assert "the job continues without w1" in ended.output
     assert any("could not train in slot w1" in warning for warning in ended.summary["warnings"])
+
+
+SCHEDULERS = """
+from torch.optim.lr_scheduler import ReduceLROnPlateau, SequentialLR, StepLR
+unused = StepLR(optimizer, 1)
+scheduler = SequentialLR(optimizer, [StepLR(optimizer, 2), StepLR(optimizer, 3)], [1])
+forgotten = ReduceLROnPlateau(optimizer)
+run.prepare(scheduler)
+"""
+
+
+def test_a_scheduler_is_named_if_it_is_stepped_but_not_prepared_and_its_resume_is_not_called_exact(tmp_path):
+    ended, _ = run_job(tmp_path, setup=SCHEDULERS, after_epoch="scheduler.step()")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    ended, _ = run_job(tmp_path, "--resume", epochs=4, setup=SCHEDULERS, after_epoch="forgotten.step(1.0)")
+    [warning] = ended.summary["warnings"]
+    assert "run.prepare(model, optimizer, scheduler)" in warning
+    assert not ended.summary["bit_exact"]
+
+
+def test_after_the_loop_of_a_finished_job_the_means_remain_and_an_unset_variable_is_explained(tmp_path):
+    end = 'run.save("means.pt", dict(run.means))'
+    run_job(tmp_path, end=end)
+    means = torch.load(tmp_path / "means.pt")
+    assert means.keys() == {"loss"}
+    for name, has_hint in (("epoch", True), ("typo", False)):
+        (tmp_path / "means.pt").unlink()
+        ended, _ = run_job(tmp_path, "--resume", end=f"{end}; print({name})")
+        assert torch.load(tmp_path / "means.pt") == means
+        assert ("give it a value before the loop" in ended.output) == has_hint, ended.output
+
+
+STOP_WITHIN_EPOCH = """
+if run.step == 10 and run.is_main and not os.path.exists("stopped"):
+    open("stopped", "w").close()
+    os.system(f"{sys.executable} -m orch_core.cli.main stop --job live")
+    while not run._session.steps.is_stopped_from_outside:
+        time.sleep(0.01)
+"""
+
+
+def test_the_best_model_survives_the_end_of_an_epoch_that_a_stop_has_cut_short(tmp_path):
+    parts = {
+        "after_step": STOP_WITHIN_EPOCH,
+        "after_epoch": 'if run.step < 16: run.save("best.pt", run.step)',
+    }
+    ended, _ = run_job(tmp_path, **parts)
+    assert 8 < torch.load(tmp_path / "best.pt") < 16, ended.output
+    assert "partly trained model. It has written: best.pt" in str(ended.summary["warnings"])
+    ended, _ = run_job(tmp_path, "--resume", **parts)
+    assert (ended.code, torch.load(tmp_path / "best.pt")) == (0, 8), ended.output

@@ -452,6 +452,69 @@ def test_a_resume_removes_an_interrupted_epochs_row_from_a_compressed_log(job):
     assert (gzip.decompress(Path("rows.gz").read_bytes()), job.warnings) == (b"1\n", [])
 
 
+def overwrite(path):
+    torch.save("half", path)
+
+
+def rename_over(path):
+    torch.save("half", "temporary")
+    os.replace("temporary", path)
+
+
+def stop_and_replace_best(job, replace):
+    with job.worker(is_adapted=False) as outputs:
+        job.train()
+        torch.save("whole", "best")
+        outputs.stop_epoch(is_cut_short=True)
+        replace("best")
+        job.end(is_stopped=True)
+    job.warnings.clear()
+
+
+@pytest.mark.parametrize("replace", [overwrite, rename_over, os.remove, lambda path: os.rename(path, "previous")])
+def test_a_resume_restores_a_file_that_the_script_replaced_after_an_unfinished_epoch(job, replace):
+    stop_and_replace_best(job, replace)
+    for slot in ("w1", "w0"):
+        job.start_again(resumes=True)
+        with job.worker(slot, is_adapted=False):
+            job.train()
+        assert (torch.load("best"), glob.glob("best*"), job.warnings) == ("whole", ["best"], [])
+    assert not [*job.folder.glob("outputs/replaced-*")]
+
+
+def test_a_resume_keeps_both_versions_of_a_replaced_file_that_the_user_has_changed_since_the_stop(job):
+    stop_and_replace_best(job, overwrite)
+    torch.save("the user's own", "best")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.train()
+    assert (torch.load("best"), torch.load("best.earlier-1")) == ("the user's own", "whole")
+    assert "best.earlier-1" in job.warnings[0]
+
+
+def test_neither_a_new_job_nor_a_late_worker_of_the_stopped_one_restores_a_replaced_file(job):
+    stop_and_replace_best(job, overwrite)
+    with job.worker("w1", is_adapted=False):
+        job.train()
+    job.start_again(resumes=False)
+    job.started_at += 1
+    with job.worker(is_adapted=False):
+        job.train()
+    assert (torch.load("best"), [*job.folder.glob("outputs/replaced-*")]) == ("half", [])
+
+
+def test_a_file_that_one_worker_creates_at_a_stop_is_no_earlier_version_for_another(job):
+    for slot in ("w0", "w1"):
+        with job.worker(slot, is_adapted=False) as outputs:
+            job.train()
+            outputs.stop_epoch(is_cut_short=True)
+            torch.save(slot, "best")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.train()
+    assert torch.load("best") == "w1"
+
+
 def test_a_backup_of_an_earlier_experiment_survives_when_the_startup_code_that_made_it_runs_again(job):
     os.mkdir("out")
     Path("out/model").write_text("last week")

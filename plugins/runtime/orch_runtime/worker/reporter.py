@@ -111,12 +111,13 @@ class Reporter:
     def tell_phases(self, phases_ms: Mapping[str, float]) -> None:
         self._bridge.tell(phases_ms=phases_ms)
 
-    def epoch_stopped(self) -> None:
+    def epoch_stopped(self, *, is_cut_short: bool) -> None:
         """Record that a request to stop the job has ended the script's loop over batches.
 
-        The script's code after that loop runs now, and will run again when the job is resumed.
+        The script's code after that loop runs now, and will run again when the job is resumed. `is_cut_short` means
+        that the script's own loop had batches left to train on.
         """
-        self._outputs.stop_epoch()
+        self._outputs.stop_epoch(is_cut_short=is_cut_short and self._bridge.news.is_stopped)
 
     def finished(self, resumed_at: GlobalStep) -> None:
         """Record that all workers have agreed to end training. Without `orch run`, also write the job's summary."""

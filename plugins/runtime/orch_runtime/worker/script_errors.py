@@ -1,5 +1,6 @@
 """Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
 
+import dis
 import linecache
 import logging
 import os
@@ -47,6 +48,8 @@ class ScriptPosition(NamedTuple):
     shards: int = 1
     had_no_gradient: bool = False  # in any pass so far, as when the batch itself is used as data
     ran_no_pass: bool = False  # in the step whose post-backward code is running
+    has_skipped_loops: bool = False  # the worker continues a job, and has had no batch to train on so far
+    has_outdated_carry: bool = False  # the values of `run.carry` may have been computed for another batch size
 
 
 def add_hints(error: BaseException, where: ScriptPosition) -> None:
@@ -72,7 +75,13 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
             "orch: in a loop over run.loader() each batch has a loss.backward() of its own: to accumulate gradients, "
             "call it in every iteration, and optimizer.step() in every n-th one"
         )
-    if isinstance(error, RuntimeError) and _SHAPE_ERRORS.search(text) and where.shards > 1:
+    is_shape_error = isinstance(error, RuntimeError) and _SHAPE_ERRORS.search(text)
+    if is_shape_error and where.has_outdated_carry:
+        yield (
+            "orch: the values of run.carry() were saved in the middle of this epoch, with the earlier batch size: "
+            "finish the epoch with that batch size, and change it afterwards"
+        )
+    elif is_shape_error and where.shards > 1:
         yield (
             f"orch: a pass sees one of {where.shards} parts of the batch, so take sizes from the "
             f"samples, as in x.size(0), and not from the batch size"
@@ -104,6 +113,20 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
             f"orch: this worker had no shard of step {where.step}, so the inner loop's body did not run here: "
             f"set the name before the loop, or use batch.means after it"
         )
+    if isinstance(error, NameError) and where.has_skipped_loops and _is_assigned_somewhere(error):
+        yield (
+            "orch: this worker continues the job after a loop's last iteration, so the loop's body has not set the "
+            "name here: use run.means or run.step in its place, or give it a value before the loop"
+        )
+
+
+def _is_assigned_somewhere(error: NameError) -> bool:
+    """Return whether the running code has an assignment to the undefined name, which is therefore no typing error."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__) if not _ours(frame.f_code.co_filename))
+    instructions = (instruction for frame in frames for instruction in dis.get_instructions(frame.f_code))
+    return isinstance(error, UnboundLocalError) or any(
+        instruction.opname.startswith("STORE_") and instruction.argval == error.name for instruction in instructions
+    )
 
 
 def _hints_for_none(error: BaseException) -> Iterator[str]:

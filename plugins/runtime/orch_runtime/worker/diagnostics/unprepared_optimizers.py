@@ -49,7 +49,7 @@ class UnpreparedOptimizers:
 
     def _is_saved(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` is part of the training state, either itself or inside a wrapper."""
-        if any(optimizer is held for wrapper in self._prepared.optimizers for held in _contents(wrapper, DEPTH)):
+        if any(optimizer is held for wrapper in self._prepared.optimizers for held in contents(wrapper, DEPTH)):
             return True
         others = (*self._prepared.others, *self._prepared.kept.values())
         return any(_saves(other, optimizer) for other in others)
@@ -60,17 +60,17 @@ def _saves(other: Any, optimizer: Optimizer) -> bool:
 
     A scheduler holds its optimizer too, but does not save it.
     """
-    if isinstance(other, LRScheduler) or not any(held is optimizer for held in _contents(other, DEPTH)):
+    if isinstance(other, LRScheduler) or not any(held is optimizer for held in contents(other, DEPTH)):
         return False
     if not callable(getattr(other, "state_dict", None)):
         return False
-    return any(isinstance(item, dict) and "param_groups" in item for item in _contents(other.state_dict(), DEPTH))
+    return any(isinstance(item, dict) and "param_groups" in item for item in contents(other.state_dict(), DEPTH))
 
 
-def _contents(value: Any, depth: int) -> Iterator[Any]:
+def contents(value: Any, depth: int) -> Iterator[Any]:
     """Yield `value`, and what its attributes or items lead to within `depth` references."""
     yield value
     items = value if isinstance(value, list | tuple | dict) else dict(getattr(value, "__dict__", {}))
     if depth and len(items) <= ITEMS_SEARCHED:
         for item in items.values() if isinstance(items, dict) else items:
-            yield from _contents(item, depth - 1)
+            yield from contents(item, depth - 1)

@@ -154,6 +154,7 @@ class BatchLoop:
         self._watch = context.stopwatch
         self.batch: Batch | None = None  # from when it is yielded until its post-backward code ends
         self.newest: Batch | None = None  # like `batch`, but kept if the script leaves the loop early
+        self.has_yielded = False  # the script has got a batch in this process
         self.in_inner = False
         self.inner_done = False  # the current batch's inner loop has ended
         self.had_gradient = False  # some pass of this worker has produced a gradient
@@ -205,6 +206,7 @@ class BatchLoop:
                     position.next_start = position.start
                     break
                 self.batch = self.newest = Batch(self, step)
+                self.has_yielded = True
                 self.inner_done = False
                 steps.gradients.stepped = False
                 yield self.batch
@@ -226,7 +228,8 @@ class BatchLoop:
             steps.leave_batches(cursor, whole=position.is_exhausted, over=position.is_over)
             self.was_stopped = steps.over == "stop" and not (position.is_exhausted and steps.history.irregular)
             if self.was_stopped:
-                self.context.reporter.epoch_stopped()
+                is_complete = position.is_exhausted or position.reached_max_steps
+                self.context.reporter.epoch_stopped(is_cut_short=position.is_own_loop and not is_complete)
             if self.was_stopped and not cursor.is_epoch_start:
                 self._unsaved.stop_within_epoch()
         seed_all(after_seed(self.context.spec.seed, position.epoch, position.loops_begun), self.context.generator)

@@ -73,6 +73,7 @@ class Epochs:
             steps.start(self._guard.remember)
             if context.sliced is not None:
                 context.sliced.start()
+        observation = self._observe()  # takes some milliseconds, for which the members should not have to wait
         if context.reporter.joins():
             try:
                 steps.starting_point.join()
@@ -84,7 +85,7 @@ class Epochs:
         position.epoch = steps.cursor.epoch
         position.in_epochs = True
         observers = ExitStack()
-        observers.enter_context(self._observe())
+        observers.enter_context(observation)
         try:
             while position.epoch < (position.max_epochs or 0) and position.continues():
                 position.begin_epoch()
@@ -163,4 +164,5 @@ class Epochs:
             raise self._guard.wrong(f"training has ended before its first step: {USE_LOADER}")
         self._batch_loop.batch = None
         steps.end(why, position.resume_cursor())
+        steps.epoch.end()
         self._context.reporter.finished(steps.resumed_at)

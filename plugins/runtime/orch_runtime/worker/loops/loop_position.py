@@ -41,11 +41,13 @@ class LoopPosition:
         self.is_exhausted = False  # the newest loop has gone through all of its batches
         self.next_start = 0  # the start of the batch after the last finished one
         self.loop_offset = 0  # samples of this epoch before the current loop
+        self.has_new_batch_size = False  # this epoch was begun by an earlier run, with another batch size
         self._loop_end = 0  # samples in all loops begun in this epoch, including loops that were left early
         self._unchecked: PartialEpoch | None = None  # the resumed epoch, until its data have been compared
 
     def begin_epoch(self) -> None:
         self._loop_end = 0
+        self.has_new_batch_size = False
         self.loops_begun = 0
         self.is_exhausted = False
         self.loop_offset = 0
@@ -164,6 +166,7 @@ class LoopPosition:
         """
 
         def find(saved: PartialEpoch) -> int | str:
+            self.has_new_batch_size = saved.training.batch_size != loader.order.usual
             stream = self._steps.history.stream
             was_stream = stream is not None and stream.epoch == saved.cursor.epoch
             if stream is not None and was_stream and loader.keeps_position:

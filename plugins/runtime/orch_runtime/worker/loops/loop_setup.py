@@ -18,8 +18,9 @@ Misuse of the loops raises a LoopError that explains what to do.
 """
 
 import math
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import PurePath
 from typing import Any, TypeVar
 
@@ -35,6 +36,7 @@ from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
 from orch_runtime.worker.diagnostics.unprepared_optimizers import LOST_STATE, UnpreparedOptimizers
+from orch_runtime.worker.diagnostics.unprepared_schedulers import LOST_POSITION, UnpreparedSchedulers
 from orch_runtime.worker.internals import optimizer_steps
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
 from orch_runtime.worker.loops.current_pass import CurrentPass
@@ -144,6 +146,8 @@ class LoopSetup:
             shards=self.steps.cursor.shards,
             had_no_gradient=loop.newest is not None and had_pass and not loop.had_gradient,
             ran_no_pass=loop.newest is not None and loop.inner_done and not had_pass,
+            has_skipped_loops=self.position.is_own_loop and self.steps.global_step > 0 and not loop.has_yielded,
+            has_outdated_carry=bool(self.steps.carried.names) and self.position.has_new_batch_size,
         )
 
     def settle(self) -> None:
@@ -173,28 +177,40 @@ class LoopSetup:
         epochs = count if count is not None else MOST_EPOCHS
         self.position.max_epochs = epochs
         self.position.max_steps = steps
-        return Epochs(self.batch_loop, epochs, begins_at, self._observe_training)
+        return Epochs(self.batch_loop, epochs, begins_at, lambda: self._observe_training(self._step_checks()))
 
     @property
     def _checks_own_loop(self) -> bool:
         """Whether the diagnostics for a script's own training loop are on. A framework's loop needs none of them."""
         return self.position.is_own_loop and self.context.spec.diagnostics
 
-    def _observe_training(self) -> AbstractContextManager[None]:
-        """End the checks of the script's set-up, and return a context in which those of its training are active."""
-        self.initial_weights.stop()
+    def _step_checks(self) -> list[optimizer_steps.Listener]:
+        """Return the checks for objects that the script has not prepared, which run before each optimizer's step."""
         if not self._checks_own_loop:
-            return nullcontext()
+            return []
 
         def warn(text: str) -> None:
             if self.steps.is_first:
                 result_warnings.warn(text)
 
-        def note_lost_state() -> None:
+        def note_loss(why: str) -> None:
             if self.steps.resumed_at:
-                self.steps.exactness.why = self.steps.exactness.why or LOST_STATE
+                self.steps.exactness.why = self.steps.exactness.why or why
 
-        return optimizer_steps.observed(UnpreparedOptimizers(self.context.prepared, warn, note_lost_state).before_step)
+        prepared = self.context.prepared
+        return [
+            UnpreparedOptimizers(prepared, warn, partial(note_loss, LOST_STATE)).before_step,
+            UnpreparedSchedulers(prepared, warn, partial(note_loss, LOST_POSITION)).before_step,
+        ]
+
+    @contextmanager
+    def _observe_training(self, step_checks: Sequence[optimizer_steps.Listener]) -> Iterator[None]:
+        """End the checks of the script's set-up, and return a context in which `step_checks` are active."""
+        self.initial_weights.stop()
+        with ExitStack() as observers:
+            for check in step_checks:
+                observers.enter_context(optimizer_steps.observed(check))
+            yield
 
     def make_steps(self, count: int, micro_batches: int) -> Steps:
         """Check the arguments of ``run.steps``, and return its iterable."""

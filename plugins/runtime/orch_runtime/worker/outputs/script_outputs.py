@@ -24,6 +24,7 @@ from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+from orch_runtime.worker.outputs.replaced_at_stop import ReplacedAtStop
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
 from orch_runtime.worker.outputs.stopped_results import StoppedResults
@@ -138,6 +139,7 @@ class ScriptOutputs:
         elif self._checkpoints.is_hiding:
             self._setup.hide_where(self._checkpoints.is_hideable)
         self._results = StoppedResults(folder / "stopped-results", self._keeper, first_run=record.began_at)
+        self._replaced = ReplacedAtStop(folder, run, self._writers, self._warn)
         self._is_watching = True
 
     @unobserved()
@@ -154,6 +156,7 @@ class ScriptOutputs:
         else:
             self._flush()
             self._training.stopped_epoch.close(self._position.step())
+            self._replaced.close()
             self._results.close(is_main=self._block is not None)
             if self._block is not None:
                 self._block.end()
@@ -359,14 +362,19 @@ class ScriptOutputs:
                 if self._block is not None and self._position.step() in CHECKED_STEPS:
                     self._report_writers()
 
-    def stop_epoch(self) -> None:
+    def stop_epoch(self, *, is_cut_short: bool = False) -> None:
         """Record that the job is being stopped in the middle of an epoch.
 
-        The script's end-of-epoch code runs now, and will run again in the resumed job.
+        The script's end-of-epoch code runs now, and will run again in the resumed job. `is_cut_short` means that the
+        user has stopped a loop with batches left, so that this code sees a model which it would otherwise never see.
         """
+        if not self._is_watching:
+            return
         self._flush()
-        if self._is_watching:
-            self._training.stopped_epoch.is_running = True
+        self._training.stopped_epoch.is_running = True
+        if is_cut_short:
+            self._results.begin(self._position.step())
+            self._replaced.is_running = True
 
     @unobserved()
     def end_training(self, *, is_stopped: bool = False) -> None:
@@ -376,6 +384,7 @@ class ScriptOutputs:
         if self._is_in_setup:
             self._end_setup()
         self._flush()
+        self._replaced.is_running = False
         if is_stopped:
             self._training.stopped_epoch.is_running = True
             self._results.begin(self._position.step())
@@ -459,6 +468,7 @@ class ScriptOutputs:
         self._writers.flush()
         self._setup.end()
         self._links.repair()
+        self._replaced.restore(first_run=self._record.began_at)
         self._retry.succeed()
         self._record.add_training()
         self._is_in_setup = False
@@ -504,6 +514,7 @@ class ScriptOutputs:
                 self._block.observe(event)
             if is_script:
                 self._results.observe(event)
+                self._replaced.observe(event)
             self._training.observe(event, is_script=is_script)
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))

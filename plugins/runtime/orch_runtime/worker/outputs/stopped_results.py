@@ -137,7 +137,7 @@ class StoppedResults:
             )
         if self._stopped_at is None:
             return
-        text = f"the job was stopped at step {self._stopped_at}, so the code after training had a partly trained model"
+        text = f"the job was stopped at step {self._stopped_at}, so the rest of the script had a partly trained model"
         paths = self._written | self._created | self._of_hooks | (self._unobserved_models() if is_main else set())
         if saved := _outermost({*filter(os.path.lexists, paths)}):
             result_warnings.warn(f"{text}. It has written: {listed(saved)}", is_lasting=False)

@@ -55,6 +55,8 @@ class Snapshot:
     stamp: Stamp = NO_STAMP  # of the worker that had the state
     versions: Mapping[str, int] = field(default_factory=dict)  # the number of updates of each partitioned state
     spare: Sequence[Blob] = ()  # like `apart`, but written only if another holder dies in the final checkpoint
+    #: Between two epochs, the `totals` of the one that has ended. A script may read them after its last epoch.
+    earlier_totals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
 
     @property
     def global_step(self) -> GlobalStep:
@@ -124,6 +126,8 @@ class Snapshot:
             header["guard"] = guard
         if self.versions:
             header["versions"] = dict(self.versions)
+        if self.earlier_totals:
+            header["earlier_totals"] = {name: list(row) for name, row in self.earlier_totals.items()}
         if history.accumulates:
             header["accumulates"] = True
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
@@ -163,16 +167,21 @@ class Snapshot:
                 None if raw["decision"] is None else Decision.decode(Blob(raw["decision"])),
                 str(raw["over"]),
                 str(raw["inexact"]) if "inexact" in raw else STATE_LOST if raw["reset"] else "",
-                {str(name): (float(total), float(weight)) for name, (total, weight) in raw["totals"].items()},
+                _totals(raw["totals"]),
                 tuple({str(name): _found(value) for name, value in means.items()} for means in raw["heads"]),
                 Blob(raw["state"], tensors[:state_count]),
                 Blob(raw["strategy"], tensors[state_count:]),
                 origins=tuple(map(str, raw.get("origins", ()))),
                 versions=msgspec.convert(raw.get("versions", {}), dict[str, int]),
                 stamp=msgspec.convert(raw.get("stamp", ()), Stamp),
+                earlier_totals=_totals(raw.get("earlier_totals", {})),
             )
         except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise MalformedMessage(f"a state cannot be read: {error!r}") from error
+
+
+def _totals(raw: Mapping[str, Sequence[float]]) -> dict[str, tuple[float, float]]:
+    return {str(name): (float(total), float(weight)) for name, (total, weight) in raw.items()}
 
 
 def _found(value: Any) -> float | str:

@@ -44,6 +44,7 @@ class EpochLog:
     def __init__(self) -> None:
         self.number = 0
         self.totals = LoggedMeans()  # of the values that the epoch's passes have logged
+        self._earlier_totals: Rows = {}  # of the previous epoch, if this log was received between two epochs
         self._results: tuple[Means, ...] = ()  # results from before the first step, and between loops over batches
         self._is_in_loop = False
         self._received: list[Means] | None = None  # received results not yet asked for; None once a step has begun
@@ -65,6 +66,7 @@ class EpochLog:
             self.totals = LoggedMeans()
             self._results = ()
         self.number = number
+        self._earlier_totals = {}
         self._is_in_loop = False
 
     def restart(self) -> None:
@@ -73,6 +75,7 @@ class EpochLog:
 
     def begin_step(self) -> None:
         self._received = None
+        self._earlier_totals = {}
         self._is_in_loop = True
 
     def leave_batches(self) -> None:
@@ -95,6 +98,15 @@ class EpochLog:
         if self._received is None and not self._is_in_loop:
             self._results = (*self._results, means)
 
+    def end(self) -> None:
+        """Show the last epoch's totals after training, also on a worker that has joined or resumed after that epoch."""
+        if not self.totals.rows:
+            self.totals = LoggedMeans(self._earlier_totals)
+
+    def earlier_totals(self, at: Cursor) -> Rows:
+        """Return the totals of the epoch that has just ended, if the data position `at` is between two epochs."""
+        return (self.totals.rows or self._earlier_totals) if at.is_epoch_start else {}
+
     def logged(self, at: Cursor) -> tuple[Rows, tuple[Means, ...]]:
         """Return the epoch's logged totals and evaluation results, for a joiner or a checkpoint.
 
@@ -102,11 +114,13 @@ class EpochLog:
         """
         return (self.totals.rows, self._results) if at.epoch == self.number else ({}, ())
 
-    def take(self, rows: Rows, heads: tuple[Means, ...]) -> None:
+    def take(self, rows: Rows, heads: tuple[Means, ...], earlier_rows: Rows) -> None:
         """Replace this log with one from a member or a checkpoint.
 
         `rows` has the totals of the epoch's logged values, and `heads` has the results of its evaluations.
+        `earlier_rows` is the result of :meth:`earlier_totals`.
         """
+        self._earlier_totals = earlier_rows
         self.totals = LoggedMeans(rows)
         self._results = heads
         self._received = list(heads)

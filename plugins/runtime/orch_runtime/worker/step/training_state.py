@@ -432,6 +432,7 @@ class TrainingState:
             stamp=self.lineage.stamp,
             versions={} if self.blocks is None else self.blocks.owners.versions,
             spare=self.owners.spare(),
+            earlier_totals=self.epoch.earlier_totals(history.cursor),
         )
 
     def give(self, task: SendState, links: MemberLinks) -> None:
@@ -627,7 +628,7 @@ class TrainingState:
         barrier = () if snapshot.decision is None else snapshot.decision.stamps
         self.lineage.receive(snapshot.stamp, self._hardware, snapshot.step, barrier)
         self.exactness.why = self.exactness.why or snapshot.inexact
-        self.epoch.take(snapshot.totals, snapshot.heads)
+        self.epoch.take(snapshot.totals, snapshot.heads, snapshot.earlier_totals)
         self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
 
     def _check_live(self, live: LiveTensors) -> None:
