@@ -1,5 +1,6 @@
 """Real jobs of scripts that make common mistakes, or that use orch's calls in places where other tools allow them."""
 
+import re
 import subprocess
 import sys
 import textwrap
@@ -25,6 +26,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 {assignment}run.prepare(model, optimizer)
 {setup}
 for epoch in run.epochs({epochs}):
+{before_epoch}
     for x in run.loader(data, batch_size=6):
         optimizer.zero_grad()
         loss = model(x).square().mean()
@@ -37,9 +39,11 @@ for epoch in run.epochs({epochs}):
 DEFAULTS = {"embedding": "", "width": 4, "assignment": "", "setup": "", "epochs": 2, "end": ""}
 
 
-def run_job(folder, *options, workers=2, after_step="", after_epoch="", **parts):
+def run_job(folder, *options, workers=2, before_epoch="", after_step="", after_epoch="", **parts):
     script = folder / "train.py"
-    parts |= {"after_step": textwrap.indent(after_step, 8 * " "), "after_epoch": textwrap.indent(after_epoch, 4 * " ")}
+    parts["before_epoch"] = textwrap.indent(before_epoch, 4 * " ")
+    parts["after_step"] = textwrap.indent(after_step, 8 * " ")
+    parts["after_epoch"] = textwrap.indent(after_epoch, 4 * " ")
     script.write_text(SCRIPT.format(**DEFAULTS | parts))
     with LiveJob(folder, script, workers=workers, shards=workers, options=["--coordinators", "1", *options]) as job:
         return job.finish(), job
@@ -162,3 +166,26 @@ def test_the_best_model_survives_the_end_of_an_epoch_that_a_stop_has_cut_short(t
     assert "partly trained model. It has written: best.pt" in str(ended.summary["warnings"])
     ended, _ = run_job(tmp_path, "--resume", **parts)
     assert (ended.code, torch.load(tmp_path / "best.pt")) == (0, 8), ended.output
+
+
+@pytest.mark.always
+def test_the_last_checkpoint_precedes_the_code_after_a_break(tmp_path):
+    (tmp_path / "calm").mkdir()
+    calm, _ = run_job(tmp_path / "calm", epochs=3)
+    stop_early = {"after_epoch": "if epoch == 1: break", "end": "nn.init.zeros_(model[1].weight)"}
+    assert run_job(tmp_path, epochs=3, **stop_early)[0].summary["steps"] == 16
+    resumed, _ = run_job(tmp_path, "--resume", epochs=3)
+    assert (resumed.summary["resumed_at"], resumed.summary["weights_sha256"]) == (16, calm.summary["weights_sha256"])
+
+
+@pytest.mark.parametrize("decay", ["", 'optimizer.param_groups[0]["lr"] /= 2'])
+def test_the_top_of_a_resumed_epoch_sees_the_rate_that_it_saw_before(tmp_path, decay):
+    parts = {
+        "before_epoch": f'{decay}\nif run.is_main: print("top", epoch, optimizer.param_groups[0]["lr"])',
+        "after_step": 'optimizer.param_groups[0]["lr"] *= 0.9\nif run.step == 11: run.stop()',
+    }
+    stopped, _ = run_job(tmp_path, **parts)
+    resumed, _ = run_job(tmp_path, "--resume", **parts)
+    before, after = (re.findall(r"top 1 (.*)", ended.output) for ended in (stopped, resumed))
+    assert (len(before), before) == (1, after), resumed.output
+    assert decay or "it has just set" not in resumed.output

@@ -211,9 +211,11 @@ class ScriptEpochs:
                 yield rest[0]
         except GeneratorExit:
             frame = position.at.frame
-            self._leave(position, is_on_purpose=dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP)
+            is_on_purpose = dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP
         else:
-            self._leave(position, is_on_purpose=True)
+            is_on_purpose = True
+        # Not in the handler, because orch does not end training while an exception is being handled.
+        self._leave(position, is_on_purpose=is_on_purpose)
 
     def _enter_midway(self, at: Running) -> None:
         """Restore the script's variables on entering an inner loop midway, without waiting for its first batch.

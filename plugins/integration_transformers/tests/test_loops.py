@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from orch_testing.live import LiveJob, members
+from tests.support.frameworks import on_orch, reference
 
 pytestmark = pytest.mark.live
 
@@ -89,3 +90,11 @@ def test_a_job_resumes_from_a_checkpoint_written_by_accelerator_save_state(tmp_p
     assert [row.get("rate") for row in found] == [row.get("rate") for row in expected]
     assert found[-1]["completed_steps"] == expected[-1]["completed_steps"]
     assert found[-1]["perplexity"] == pytest.approx(expected[-1]["perplexity"], rel=0.1)  # the data are shuffled anew
+
+
+def test_the_last_checkpoint_precedes_the_code_after_a_break(tmp_path):
+    script = SCRIPT.with_stem("stops_early")
+    on_orch(tmp_path, script, env={"LAST": "1"})
+    found, ended = on_orch(tmp_path, script, options=["--resume"])
+    expected = reference(tmp_path / "plain", script)
+    assert (ended.summary["resumed_at"], found) == (8, pytest.approx(expected, abs=1e-6))

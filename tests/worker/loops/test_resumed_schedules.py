@@ -41,6 +41,10 @@ def exponential(optimizer, epochs, batches):
     return lr_scheduler.ExponentialLR(optimizer, 0.01 ** (1 / (epochs * batches)))
 
 
+def cyclic(optimizer, epochs, batches):
+    return lr_scheduler.CyclicLR(optimizer, 0.01, optimizer.defaults["lr"], step_size_up=2 * batches)
+
+
 def of_length(steps):
     return lambda optimizer, epochs, batches: lr_scheduler.CosineAnnealingLR(optimizer, steps)
 
@@ -103,7 +107,7 @@ def test_a_rebuilt_schedule_continues_at_the_same_epoch_and_position(train, caps
     assert f"after {stop} steps" not in output
 
 
-@pytest.mark.parametrize("make", [cosine, linear_function])
+@pytest.mark.parametrize("make", [cosine, linear_function, cyclic])
 def test_a_rebuilt_schedule_is_recognized_although_the_rate_and_the_epochs_have_changed_too(train, make):
     train(make, stop=30)
     assert train(make, batch_size=8, lr=0.2, epochs=8) == plain_rates(make, batches=5, lr=0.2, epochs=8)[15:]

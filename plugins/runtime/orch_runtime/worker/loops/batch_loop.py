@@ -159,7 +159,7 @@ class BatchLoop:
         self.inner_done = False  # the current batch's inner loop has ended
         self.had_gradient = False  # some pass of this worker has produced a gradient
         self.was_stopped = False  # a stop has ended a loop, and its checkpoint precedes the code after that loop
-        self._is_open = False  # the newest loop has not ended
+        self.is_open = False  # the newest loop has not ended
         self._call = ""  # the API call that began the newest loop
         self._is_reported = True  # the newest step's metrics have been reported
         self._has_several_loops = False  # some epoch has had more than one loop over batches
@@ -182,9 +182,9 @@ class BatchLoop:
             raise self._guard.wrong(
                 f"{call} outside of run.epochs(): loop over it inside `for epoch in run.epochs(n):`"
             )
-        if self._is_open:
+        if self.is_open:
             raise self._guard.wrong(f"two loops over {call} are open at once: combine the data sets into one")
-        self._is_open = True
+        self.is_open = True
         self._call = call
         self._steps.gradients.is_loader_loop = call == "run.loader()"
         return self._batches(loader)
@@ -193,7 +193,7 @@ class BatchLoop:
         steps = self._steps
         position = self._position
         if position.loops_begun and not position.is_exhausted and position.is_over:  # ended in the previous loop
-            self._is_open = False
+            self.is_open = False
             return
         self._begin_loop(loader)
         order = loader.order
@@ -221,7 +221,7 @@ class BatchLoop:
         except GeneratorExit:
             self._leave_early(last=position.is_last_batch)
             raise
-        self._is_open = False
+        self.is_open = False
         position.is_exhausted = not order.batch(position.next_start)
         if not position.is_cursor_past_loop:
             cursor = position.cursor_at(position.next_start)
@@ -364,7 +364,7 @@ class BatchLoop:
         The cause may be a `break`, a `return` or an exception. `last` is true if the script was on the final batch.
         """
         position = self._position
-        self._is_open = False
+        self.is_open = False
         if self.in_inner:
             self._guard.wrong(LEFT_EARLY)
             return

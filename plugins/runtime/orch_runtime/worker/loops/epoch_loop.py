@@ -11,8 +11,9 @@ for the next epoch, and additionally loads the state before the code at the top 
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 
+from orch_core.contracts.errors import OrchError
 from orch_runtime.worker import result_warnings
 from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loadable_code import has_library_for_orch, may_mention
@@ -96,6 +97,8 @@ class Epochs:
                     context.kept_variables.rewind_to_epoch_start(sys._getframe(1))
                 else:
                     context.kept_variables.assign_between_epochs(sys._getframe(1))
+                if position.is_own_loop:
+                    steps.starting_point.settle_first_rates()
                 context.reporter.tell_epoch(position.epoch)
                 seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
                 yield position.epoch
@@ -107,10 +110,15 @@ class Epochs:
                     position.is_exhausted = True  # the epoch is over, even if its batches were left early
                     context.kept_variables.read_after_epoch(sys._getframe(1))
         except GeneratorExit:
-            if position.is_exhausted and is_breaking(sys._getframe().f_back):
+            is_deliberate = is_breaking(sys._getframe().f_back)
+            if position.is_exhausted and is_deliberate:
                 context.kept_variables.read_after_epoch(sys._getframe(1))
             position.in_epochs = False
             self._leave_early()
+            if is_deliberate and position.is_own_loop and not self._batch_loop.is_open:
+                # The last checkpoint must precede the code after the loop, which may load other weights.
+                with suppress(OrchError):  # the script's next call to orch raises it
+                    self._guard.end_if_pending()
             raise
         finally:
             observers.close()
@@ -137,8 +145,8 @@ class Epochs:
     def _leave_early(self) -> None:
         """Record that the script has left its loop over epochs early, which ends training.
 
-        This does not wait for the other members yet. A generator cannot tell a `break` or `return` from an exception,
-        after which the process usually exits. The wait happens when the script next calls orch, or ends normally.
+        This does not wait for the other members yet, because the cause may be an exception, after which the process
+        usually exits. At the latest, the wait happens when the script next calls orch, or ends normally.
         """
         position = self._position
         if self._guard.fault is not None or self._guard.has_failed or self._steps.history.training is None:

@@ -50,4 +50,16 @@ class LoopGuard:
         if self.fault is not None:
             raise self.fault
         if self.pending_end is not None and sys.exc_info()[1] is None:
-            self.pending_end()
+            self.end_if_pending()
+
+    def end_if_pending(self) -> None:
+        """End training now if the script has left its loop over epochs early.
+
+        An error is also remembered, because Python ignores it if the caller is an iterator that is being discarded.
+        """
+        try:
+            if self.pending_end is not None:
+                self.pending_end()
+        except BaseException as error:
+            self.remember(error)
+            raise

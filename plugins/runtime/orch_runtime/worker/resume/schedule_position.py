@@ -196,6 +196,8 @@ def _integer_pairs(old: Any, new: Any) -> Iterator[tuple[int, int]]:
                 yield from _integer_pairs(old_item, new_item)
         case dict(), dict() if all(key.isdigit() for key in (*old, *new)):  # the milestones of MultiStepLR
             yield from zip(sorted(map(int, old)), sorted(map(int, new)), strict=False)
+        case {"total_size": float(old_size)}, {"total_size": float(new_size)}:  # the cycle of CyclicLR
+            yield round(old_size), round(new_size)
         case dict(), dict():
             for key in old.keys() & new.keys():
                 yield from _integer_pairs(old[key], new[key])

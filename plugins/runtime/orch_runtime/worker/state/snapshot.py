@@ -57,6 +57,7 @@ class Snapshot:
     spare: Sequence[Blob] = ()  # like `apart`, but written only if another holder dies in the final checkpoint
     #: Between two epochs, the `totals` of the one that has ended. A script may read them after its last epoch.
     earlier_totals: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    first_rates: tuple[float, ...] = ()  # the learning rates with which this epoch began
 
     @property
     def global_step(self) -> GlobalStep:
@@ -128,6 +129,8 @@ class Snapshot:
             header["versions"] = dict(self.versions)
         if self.earlier_totals:
             header["earlier_totals"] = {name: list(row) for name, row in self.earlier_totals.items()}
+        if self.first_rates:
+            header["first_rates"] = list(self.first_rates)
         if history.accumulates:
             header["accumulates"] = True
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
@@ -175,6 +178,7 @@ class Snapshot:
                 versions=msgspec.convert(raw.get("versions", {}), dict[str, int]),
                 stamp=msgspec.convert(raw.get("stamp", ()), Stamp),
                 earlier_totals=_totals(raw.get("earlier_totals", {})),
+                first_rates=tuple(map(float, raw.get("first_rates", ()))),
             )
         except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise MalformedMessage(f"a state cannot be read: {error!r}") from error

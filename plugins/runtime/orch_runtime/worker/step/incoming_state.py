@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
@@ -35,6 +36,7 @@ class IncomingState:
     check: Callable[[], None] = lambda: None  # call before using `state`; it returns only if the state is intact
     schedules: Sequence[tuple[ScheduleState, Sequence[LoadedGroup]]] = ()  # from `resumed`, until `place_schedules`
     saved_at: Position | None = None  # the checkpoint's position, until `place_schedules`
+    _shown_rates: list[tuple[dict[str, Any], float, float]] = field(default_factory=list)  # group, shown, replaced
     _remarks: list[str] = field(default_factory=list)  # not printed yet
     _schedule_remarks: list[str] = field(default_factory=list)
     _is_silent: bool = False  # another worker prints the remarks
@@ -68,6 +70,12 @@ class IncomingState:
             self.check()
             install(prepared, self.state)
 
+    def show_rates(self, groups: Sequence[dict[str, Any]], rates: Sequence[float]) -> None:
+        """Give the optimizers' parameter `groups` other learning rates until the state is installed."""
+        for group, rate in zip(groups, rates, strict=True):
+            self._shown_rates.append((group, rate, group["lr"]))
+            group["lr"] = rate
+
     def install(self, prepared: Prepared) -> None:
         """Load the training state received from a member or a checkpoint into the script's objects, if there is one.
 
@@ -78,6 +86,9 @@ class IncomingState:
             return
         self.check()
         self.check = lambda: None  # it keeps tensors alive
+        for group, shown, replaced in self._shown_rates:
+            if group["lr"] is shown:  # the remarks must not take it for a rate that the script has set
+                group["lr"] = replaced
         if self.resumed is not None:
             self._remarks = self.resumed.remarks(prepared)
             self.resumed = None

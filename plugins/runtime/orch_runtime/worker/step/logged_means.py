@@ -44,6 +44,7 @@ class EpochLog:
     def __init__(self) -> None:
         self.number = 0
         self.totals = LoggedMeans()  # of the values that the epoch's passes have logged
+        self.first_rates: tuple[float, ...] = ()  # the learning rates with which the epoch began
         self._earlier_totals: Rows = {}  # of the previous epoch, if this log was received between two epochs
         self._results: tuple[Means, ...] = ()  # results from before the first step, and between loops over batches
         self._is_in_loop = False

@@ -74,6 +74,20 @@ class StartingPoint:
         if self._state.cursor.is_epoch_start or self._state.cursor.epoch:
             self._state.arrival.show(self._prepared, is_epoch_start=self._state.cursor.is_epoch_start)
 
+    def settle_first_rates(self) -> None:
+        """Record the learning rates with which an epoch begins, or show them to a script that starts within the epoch.
+
+        The code at the top of the epoch may read or decay them, and must see what it saw on the other workers. A rate
+        that the user has edited for a resume takes precedence.
+        """
+        log = self._state.epoch
+        all_groups = (group for optimizer in self._prepared.optimizers for group in optimizer.param_groups)
+        groups = [group for group in all_groups if isinstance(group.get("lr"), float)]
+        if self.has_waiting_state and not self.edited_options and len(log.first_rates) == len(groups):
+            self._state.arrival.show_rates(groups, log.first_rates)
+        else:
+            log.first_rates = tuple(float(group["lr"]) for group in groups)
+
     def install_state(self, *, is_final: bool) -> None:
         """Load the training state from a member or a checkpoint into the script's model and optimizers now.
 

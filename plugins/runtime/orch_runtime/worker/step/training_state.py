@@ -433,6 +433,7 @@ class TrainingState:
             versions={} if self.blocks is None else self.blocks.owners.versions,
             spare=self.owners.spare(),
             earlier_totals=self.epoch.earlier_totals(history.cursor),
+            first_rates=self.epoch.first_rates if history.cursor.epoch == self.epoch.number else (),
         )
 
     def give(self, task: SendState, links: MemberLinks) -> None:
@@ -629,6 +630,7 @@ class TrainingState:
         self.lineage.receive(snapshot.stamp, self._hardware, snapshot.step, barrier)
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads, snapshot.earlier_totals)
+        self.epoch.first_rates = snapshot.first_rates
         self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
 
     def _check_live(self, live: LiveTensors) -> None:
