@@ -38,6 +38,7 @@ PATCH = Patch(
     "accelerate.data_loader.{DataLoaderShard,DataLoaderDispatcher}.{__iter__,__len__}",
     "accelerate.scheduler.AcceleratedScheduler.__class__",
     "accelerate.tracking.TensorBoardTracker.store_init_configuration",
+    "torch.nn.Module.load_state_dict",
     reason="Runs a script's own Accelerate loop on orch, and writes its saves and logs once.",
     off="--no-integrations",
 )
@@ -72,6 +73,7 @@ def adopt() -> None:
     orch_adapters.watch(OnOrch, "is_main_process", "process_index")
     orch_adapters.show_world_size(Accelerator, "num_processes")
     PATCH.wrap(TensorBoardTracker, "store_init_configuration", _store_once)
+    PATCH.wrap(torch.nn.Module, "load_state_dict", _load_weights)
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         PATCH.set(kind, "__iter__", _reading(kind.__iter__))
         PATCH.set(kind, "__len__", _counting(kind.__len__))
@@ -80,6 +82,13 @@ def adopt() -> None:
 def _store_once(store: Callable[..., None], tracker: Any, values: Any) -> None:
     """Store the hyperparameters once for the job, because each call makes a new folder."""
     orch_adapters.once_in_setup("hyperparameters", lambda: store(tracker, values))
+
+
+def _load_weights(load: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """End training first if the script has left its loop, so that the last checkpoint has the trained weights."""
+    if _active is not None:
+        _active.loops.epochs.end_if_left()
+    return load(*args, **options)
 
 
 def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:

@@ -92,9 +92,10 @@ def test_a_job_resumes_from_a_checkpoint_written_by_accelerator_save_state(tmp_p
     assert found[-1]["perplexity"] == pytest.approx(expected[-1]["perplexity"], rel=0.1)  # the data are shuffled anew
 
 
-def test_the_last_checkpoint_precedes_the_code_after_a_break(tmp_path):
+@pytest.mark.parametrize("loop", ["for", "while"])
+def test_the_last_checkpoint_precedes_the_code_after_a_break(tmp_path, loop):
     script = SCRIPT.with_stem("stops_early")
-    on_orch(tmp_path, script, env={"LAST": "1"})
-    found, ended = on_orch(tmp_path, script, options=["--resume"])
-    expected = reference(tmp_path / "plain", script)
+    on_orch(tmp_path, script, loop, env={"LAST": "1"})
+    found, ended = on_orch(tmp_path, script, loop, options=["--resume"])
+    expected = reference(tmp_path / "plain", script, loop)
     assert (ended.summary["resumed_at"], found) == (8, pytest.approx(expected, abs=1e-6))

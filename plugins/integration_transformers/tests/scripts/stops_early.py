@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 from pathlib import Path
 
 import torch
@@ -13,14 +14,28 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 loader = DataLoader(torch.randn(16, 4), 4)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader)
-for epoch in range(4):
-    for x in loader:
-        accelerator.backward((model(x) - 1).square().mean())
-        optimizer.step()
-        optimizer.zero_grad()
-    if str(epoch) == os.environ.get("LAST"):
-        break
+if sys.argv[1] == "for":
+    for epoch in range(4):
+        for x in loader:
+            accelerator.backward((model(x) - 1).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        if str(epoch) == os.environ.get("LAST"):
+            break
+else:
+    epoch = 0
+    while epoch < 4:
+        for x in loader:
+            accelerator.backward((model(x) - 1).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+        epoch += 1
+        if str(epoch - 1) == os.environ.get("LAST"):
+            break
 weights = model.weight.tolist()
-torch.nn.init.zeros_(model.weight)
+if sys.argv[1] == "for":
+    torch.nn.init.zeros_(model.weight)
+else:
+    model.load_state_dict(torch.nn.Linear(4, 1).state_dict())
 if accelerator.is_main_process:
     Path("result.json").write_text(json.dumps(weights))
