@@ -521,6 +521,11 @@ class TestIncompatibleCheckpoints:
         ):
             Job(smaller, torch.optim.SGD(smaller.parameters())).resume(sgd().save())
 
+    def test_a_resume_with_an_added_model_does_not_blame_the_first_model(self):
+        before, after = Job(net(), None), Job(net(), None, net())
+        with pytest.raises(ConfigurationError, match="prepared models is 1 in the checkpoint and 2 in your script"):
+            after.resume(before.save())
+
     def test_a_resume_is_refused_if_an_object_that_was_checkpointed_as_a_dict_is_now_a_list(self):
         counts = defaultdict(int, seen=3)
         Job(net(), None, table=defaultdict(int)).resume(Job(net(), None, table=counts).save())

@@ -145,6 +145,7 @@ def _weights(prepared: Prepared, before: SavedState, messages: list[str]) -> tup
     def value(name: str, here: Tensor) -> Tensor:
         saved = before.model.get(name)
         if saved is None or saved.shape != local_shards.local(here).shape:
+            _check_model_count(persistent, before.persistent)
             raise _other_model(name, saved, here)
         if saved.dtype != here.dtype:
             kinds = [str(tensor.dtype).removeprefix("torch.") for tensor in (saved, here)]
@@ -479,6 +480,20 @@ def counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | N
 
 def _kind_of(name: str) -> str:
     return name if name.startswith(EXTRA_STATE) else re.sub(r" \d+$", "", name)
+
+
+def _check_model_count(names: Iterable[str], saved_names: Iterable[str]) -> None:
+    """Raise ConfigurationError if the script's tensors (`names`) belong to more or fewer models than the saved ones.
+
+    The names of tensors begin with their model's index only if there are several models. So after adding a second model
+    all names differ, and an error about a single tensor would blame the unchanged first model.
+    """
+    here, there = ({match[0] for name in each if (match := re.match(r"\d+:", name))} for each in (names, saved_names))
+    if bool(here) != bool(there):
+        raise ConfigurationError(
+            f"the number of prepared models is {len(there) or 1} in the checkpoint and {len(here) or 1} in your "
+            f"script; {ADVICE}"
+        )
 
 
 def _other_model(name: str, there: Tensor | None, here: Tensor | None) -> ConfigurationError:
