@@ -152,7 +152,7 @@ def test_a_mistake_in_the_use_of_orch_is_one_sentence_and_exit_code_2(ended):
     assert code == failure.exit_code == 2
     assert failure.kind == "configuration"
     assert "Traceback" not in err
-    assert err.startswith("orch: run.epochs('three')")
+    assert err.startswith("orch: w1.2 has failed with this error (3 lines):\norch: run.epochs('three')")
     assert "line 5" in err
 
 

@@ -237,11 +237,11 @@ def test_weights_edited_on_only_one_hardware_type_after_training_stay_different_
                 best = copy.deepcopy(model.state_dict())
                 if leaves_batches and batch.number == 2:
                     break
+            if not kinds:
+                model.load_state_dict(best)
+            for factor in factors if kind() in kinds else ():
+                model.weight.data.mul_(factor)
             break
-        if not kinds:
-            model.load_state_dict(best)
-        for factor in factors if kind() in kinds else ():
-            model.weight.data.mul_(factor)
 
     done = mixed(["w0.1", "w1.1", "w2.1"], script=breaks, sync=sync).finish()
     is_uneven = len(kinds) == len(factors) == 1
