@@ -15,7 +15,7 @@ MOST_BYTES = 256 << 20
 
 
 class Part(Enum):
-    """What a partial copy holds in the place of an entry."""
+    """The way in which a partial copy of a folder represents one of the folder's entries."""
 
     FOLDER = auto()  # a new folder, whose entries follow
     COPY = auto()  # a copy of the file
