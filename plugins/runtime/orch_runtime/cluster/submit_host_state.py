@@ -158,10 +158,8 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
         launcher = launcher_factory.of_job(path, job, launcher_factory.inherited_variables())
         try:
             launcher.collect()
-            outputs = _outputs(path, job)
-            while outputs.read():
-                pass
-            if (record := outputs.record) is not None and record.revision > job.revision:
+            record = _read_outputs(path, job).record
+            if record is not None and record.revision > job.revision:
                 job = saved_states.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
             if record is not None and record.summary is not None:
@@ -176,6 +174,14 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
 
 def _outputs(path: Path, job: JobFile) -> RemoteLogs:
     return RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
+
+
+def _read_outputs(path: Path, job: JobFile) -> RemoteLogs:
+    """Add all output that has been fetched from the remote agents to the job's logs, curves and reports."""
+    outputs = _outputs(path, job)
+    while outputs.read():
+        pass
+    return outputs
 
 
 def _end(path: Path, job: JobFile, launcher: Launcher, make_summary: Callable[[], Summary], *, must_stop: bool) -> None:
@@ -196,9 +202,9 @@ def _end(path: Path, job: JobFile, launcher: Launcher, make_summary: Callable[[]
             undelivered = host_release.await_hosts(launcher, _outputs(path, job), receiver, None, wait_s)
     elif must_stop:
         launcher.close()
-    has_evidence = hosts_vanish(job.spec) or (
-        submission.results and not must_stop
-    )  # agents of earlier releases print none
+        _read_outputs(path, job)  # what the agents printed while they stopped
+    # Agents of earlier releases do not report which results they hold.
+    has_evidence = hosts_vanish(job.spec) or (submission.results and not must_stop)
     summary = final_state.judge(
         undelivered.added_to(make_summary()), job, path.parent, Role.OWNER if has_evidence else Role.PART
     )
