@@ -101,7 +101,9 @@ class ScriptEpochs:
 
     @property
     def _known_entrance(self) -> str:
-        return (self._control.entrance or "") if self._run.step and self._training is None else ""
+        """The loop at which this worker joins the job, or "" if it has joined or is among the job's first workers."""
+        is_later = self._training is None and (self._run.step or adapter_session(self._run).joins_members)
+        return (self._control.entrance or "") if is_later else ""
 
     def _start_at(self, at: Running, *, is_tentative: bool = False) -> Start:
         return Start(at, Generators.now(), self.other_loops.counted, fingerprints(at.frame) if is_tentative else None)

@@ -36,6 +36,10 @@ def warnings_besides_idle_workers(ended):
     return [text for text in ended.summary["warnings"] if not any(reason in text for reason in expected)]
 
 
+def without_rows(numbers):
+    return {name: one for name, one in numbers.items() if name.startswith(("seen", "weights"))}
+
+
 # Epochs that are left early cannot be resumed in the middle.
 @pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs", but="limited_epochs"))
 def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
@@ -52,11 +56,28 @@ def test_new_workers_enter_a_loop_in_the_middle_and_after_its_end(tmp_path, kind
     assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, kind), abs=1e-5), ended.output
 
 
+def test_a_new_worker_that_reaches_the_loop_during_the_first_step_enters_it_where_the_job_is(tmp_path):
+    found, ended = on_orch(tmp_path, SCRIPT, "slow_first_step", deaths="1@-1,0@7", options=["--min-workers", "2"])
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "slow_first_step"), abs=1e-5), ended.output
+
+
+@pytest.mark.parametrize("kind", kinds("restarts"))
+def test_a_loop_survives_the_death_of_the_main_worker_in_its_first_step(tmp_path, kind):
+    found, ended = on_orch(tmp_path, SCRIPT, kind, deaths="0@1", options=["--min-workers", "2"])
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, kind), abs=1e-5), ended.output
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["restarts", "zipped"])
+def test_a_loop_begins_anew_if_all_workers_die_in_its_first_step(tmp_path, kind):
+    found, ended = on_orch(tmp_path, SCRIPT, kind, deaths="0@1,1@1", options=["--min-workers", "2"])
+    expected = reference(tmp_path / "plain", SCRIPT, kind)
+    # A row that is written before the first batch belongs to the set-up, which runs again.
+    assert without_rows(found) == pytest.approx(without_rows(expected), abs=1e-5), ended.output
+
+
 @pytest.mark.parametrize("kind", kinds())
 def test_a_step_loop_resumes_at_the_end_of_the_data_and_can_be_extended_by_more_steps(tmp_path, kind):
-    def without_rows(numbers):
-        return {name: one for name, one in numbers.items() if name.startswith(("seen", "weights"))}
-
     alone(tmp_path, kind, "12", stop_at=5)
     alone(tmp_path, kind, "12")
     found, _ = on_orch(tmp_path, SCRIPT, kind, workers=1, options=["--resume"])

@@ -126,6 +126,17 @@ def zipped():
         compute(batch, step)
 
 
+def slow_first_step():
+    """Under orch, the second worker dies in the first step, which lasts until its replacement has reached the loop."""
+    Path(f"arrived-{os.getpid()}").touch()
+    for step, batch in zip(range(STEPS), for_ever(), strict=False):
+        if not seen and "RANK" in os.environ:
+            die_at(-1)
+            while len([*Path().glob("arrived-*")]) < 3:
+                time.sleep(0.01)
+        compute(batch, step)
+
+
 def phases():
     batches = for_ever()
     for step in range(6):

@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -73,6 +73,14 @@ RETRY_SHARE = 0.75  # of the grace period; the rest is for the last attempt and 
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
 
 
+class Start(NamedTuple):
+    """What a worker knows, before its training loop, about the point at which it is going to start."""
+
+    checkpoints: tuple[str, ...] = ()  # the names of those that it is asked to restore
+    step: GlobalStep = GlobalStep(0)  # the job's step, as the leader last reported it
+    has_members: bool = False  # other workers are training already
+
+
 class Session:
     """The training state of one worker process, which connects the script's API calls to the loops and the job."""
 
@@ -105,7 +113,7 @@ class Session:
             OtherPlaces.of(spec, setting.folder and setting.folder.parent, setting.results, setting.token),
         )
         self.decisions = Decisions(
-            setting, bridge, self._run_metadata, lambda: self._checkpoints.reader.origin(self._read_start()[0])
+            setting, bridge, self._run_metadata, lambda: self._checkpoints.reader.origin(self._read_start().checkpoints)
         )
         result_warnings.send_to(self.decisions.warn)
         loaded_options.begin()
@@ -155,7 +163,7 @@ class Session:
         self._begun = self._has_main_duties = False
         self._warned: set[str] = set()
         self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
-        self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
+        self._agreed_start: Start | None = None
         self.exit_script: Callable[[], None] = (
             sys.exit
         )  # a worker replaces it by an exit that runs no more of the script
@@ -291,23 +299,24 @@ class Session:
 
         This works even if the worker has not received the training state yet.
         """
-        names, step = self._agreed_start or self._read_start()
-        return self._checkpoints.reader.first_step(names) if names else step
+        start = self._agreed_start or self._read_start()
+        return self._checkpoints.reader.first_step(start.checkpoints) if start.checkpoints else start.step
+
+    @property
+    def joins_members(self) -> bool:
+        """Whether other workers were already training when this one started. Read this before the training loop."""
+        return (self._agreed_start or self._read_start()).has_members
 
     def _checkpoint_step(self) -> GlobalStep:
         """Return the step of the checkpoint that this worker is going to restore, or 0 if it will restore none."""
-        names, _ = self._agreed_start or self._read_start()
+        names = (self._agreed_start or self._read_start()).checkpoints
         return self._checkpoints.reader.first_step(names) if names else GlobalStep(0)
 
-    def _read_start(self) -> tuple[tuple[str, ...], GlobalStep]:
-        """Return where this worker starts training, as (checkpoint names, the job's current step).
-
-        The names are those of the checkpoints that the worker is asked to restore. They are empty if there are none.
-        """
+    def _read_start(self) -> Start:
         if not self._bridge.job_runs():
-            return (), GlobalStep(0)
+            return Start()
         with self._bridge as stepper:
-            return stepper.requests.restore, self._bridge.stands_at
+            return Start(stepper.requests.restore, self._bridge.stands_at, bool(self._bridge.news.living))
 
     @property
     def is_main(self) -> bool:
