@@ -236,9 +236,9 @@ def test_the_commands_of_the_gpu_test_notebook_succeed_with_and_without_a_simula
     environment.env = {name: value for name, value in environment.env.items() if not name.startswith(("ORCH", "XDG"))}
     environment.env["HOME"] = str(home)
     print(environment.type(train, cwd=home))
-    assert ": 7 passed, 1 measured." in environment.type(show, cwd=home)
+    assert ": 8 passed, 1 measured." in environment.type(show, cwd=home)
     assert os.listdir(home) == ["orch-doctor.md"]
 
     (home / "with_device.py").write_text("from orch_testing import fake_device\nfake_device.install(noisy=True)\n")
     print(environment.type(f"ACCELERATE_TORCH_DEVICE=fake:0 {train} --import with_device", cwd=home))
-    assert "on one fake device: 6 passed, 1 measured, 1 skipped." in environment.type(show, cwd=home)
+    assert "on one fake device: 7 passed, 1 measured, 1 skipped." in environment.type(show, cwd=home)
