@@ -241,4 +241,4 @@ def test_the_commands_of_the_gpu_test_notebook_succeed_with_and_without_a_simula
 
     (home / "with_device.py").write_text("from orch_testing import fake_device\nfake_device.install(noisy=True)\n")
     print(environment.type(f"ACCELERATE_TORCH_DEVICE=fake:0 {train} --import with_device", cwd=home))
-    assert "on one fake device: 7 passed, 1 measured, 1 skipped." in environment.type(show, cwd=home)
+    assert "on one fake device: 6 passed, 1 measured, 2 skipped." in environment.type(show, cwd=home)

@@ -92,9 +92,13 @@ def train_on_cpu(batches: Sequence[Tensor]) -> Tensor:
 
 def why_not(kind: str) -> str:
     """Return why PyTorch itself has no sparse gradients on this kind of device, or "" if it has them."""
-    table = nn.Embedding(2, 2, sparse=True).to(kind)
+    ids = torch.zeros(1, dtype=torch.int64, device=kind)
+    gradient = torch.ones(1, 2, device=kind)
     try:
-        table(torch.zeros(1, dtype=torch.int64, device=kind)).sum().backward()
+        # Not through `backward()`: on a device that is implemented in Python, an error there aborts the process.
+        torch.ops.aten.embedding_backward(
+            gradient, ids, num_weights=2, padding_idx=-1, scale_grad_by_freq=False, sparse=True
+        )
     except NotImplementedError:
         return f"PyTorch has no sparse gradients on {kind} devices"
     return ""
