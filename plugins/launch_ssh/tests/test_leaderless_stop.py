@@ -1,4 +1,4 @@
-"""`orch stop` for a job over ssh that has lost its only coordinator, together with the submitting host's agent."""
+"""Tests of `orch stop` for a job over ssh that has lost its only coordinator and the submitting host's agent."""
 
 import json
 import os

@@ -74,7 +74,7 @@ FAILING_S = 10.0  # time limit for the checkpoint that is written when the scrip
 
 
 class Start(NamedTuple):
-    """What a worker knows, before its training loop, about the point at which it is going to start."""
+    """The point at which a worker expects to start training, as far as it is known before the training loop."""
 
     checkpoints: tuple[str, ...] = ()  # the names of those that it is asked to restore
     step: GlobalStep = GlobalStep(0)  # the job's step, as the leader last reported it
