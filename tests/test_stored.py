@@ -33,6 +33,7 @@ FROZEN = STORED.with_name("59abd4f0")
 CONFIGURED = STORED.with_name("3b084459")
 STOPPED = STORED.with_name("1e3692a1")
 TABLES = STORED.with_name("f455c589")
+INTERRUPTED = STORED.with_name("b5492de6")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 pytestmark = pytest.mark.always
@@ -66,7 +67,7 @@ def test_orch_status_and_orch_logs_show_a_job_of_an_earlier_release(orch: Callab
 
 
 # aa0622f has the format of the first.
-@pytest.mark.parametrize("folder", ["f5a2894", "566e0ff/job", "1e3692a1/job"], indirect=True)
+@pytest.mark.parametrize("folder", ["f5a2894", "566e0ff/job", "1e3692a1/job", "b5492de6/own"], indirect=True)
 def test_the_dashboard_loads_the_history_of_a_job_of_an_earlier_release(folder: Path) -> None:
     store, history = Store(), TelemetryDatabase(folder / "dashboard.db")
     history.load(store)
@@ -410,3 +411,67 @@ def test_an_old_job_that_was_started_by_hand_resumes_with_the_losses_of_an_unint
     expected = json.loads((TABLES / "expected.json").read_text())["losses"]["dense"]
     found = orch_jobs.curves("old", home)["loss"].dropna()
     assert [*found] == pytest.approx(expected, rel=1e-4)  # another CPU may round otherwise
+
+
+def expected_of(kind: str) -> dict:
+    return json.loads((INTERRUPTED / "expected.json").read_text())[kind]
+
+
+@pytest.mark.parametrize(
+    "folder", ["b5492de6/own", "b5492de6/tables", "b5492de6/accelerated"], indirect=True, ids=lambda path: path[9:]
+)
+def test_an_old_job_that_ended_early_shows_its_status_and_exports_its_last_weights(
+    orch, folder: Path, tmp_path: Path
+) -> None:
+    expected = expected_of(Path(json.loads((folder / "job.json").read_text())["spec"]["script"]).stem)
+    step = expected["stopped_at"]
+    status = json.loads(orch("status", "--json"))
+    assert (status["step"], status["checkpoint"]["step"]) == (step, step)
+    assert json.loads(orch("history", "--json"))["incidents"] == []
+    assert [*orch_jobs.curves("old", folder.parent)["loss"].dropna().index] == [*range(step)]
+    for row in json.loads(orch("checkpoint", "ls", "--json")):
+        assert f"{row['name']} is good" in orch("checkpoint", "verify", row["name"])
+    orch("checkpoint", "export", str(tmp_path / "model.safetensors"))
+    sums = {name: tensor.astype("float64").sum() for name, tensor in load_file(tmp_path / "model.safetensors").items()}
+    assert sums == pytest.approx(expected["sums"], abs=1e-9)
+
+
+@pytest.mark.parametrize("folder", ["b5492de6/tables"], indirect=True)
+def test_an_old_checkpoint_of_format_5_has_changed_rows_and_can_be_copied(orch, tmp_path: Path) -> None:
+    manifest = json.loads(orch("checkpoint", "show", "--json"))
+    assert manifest["format"] == 5
+    assert any(count for part in manifest["parts"] for _, _, count, _ in part["increments"])
+    orch("checkpoint", "copy", str(tmp_path / "copy"))
+    assert f"{manifest['name']} is good" in orch("checkpoint", "verify", "--checkpoint", str(tmp_path / "copy"))
+
+
+@pytest.mark.parametrize("folder", ["b5492de6/own"], indirect=True)
+def test_the_raft_log_of_an_old_stopped_job_names_its_checkpoints(orch, folder: Path) -> None:
+    log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
+    saved = log.open()
+    log.close()
+    newest = codec.decode(ClusterState, saved.entries[-1].document)
+    assert newest.stop == "stopped"
+    assert [*newest.checkpoints] == [row["name"] for row in json.loads(orch("checkpoint", "ls", "--json"))]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("kind", ["own", "tables", "accelerated"])
+def test_an_old_job_with_kept_state_tables_or_script_variables_resumes_to_the_result_of_an_undisturbed_job(
+    tmp_path: Path, kind: str
+) -> None:
+    shutil.copytree(INTERRUPTED / kind, tmp_path / "home")
+    shutil.copy(INTERRUPTED / f"{kind}.py", tmp_path)
+    if kind == "own":
+        shutil.copytree(INTERRUPTED / "own-files", tmp_path, dirs_exist_ok=True)
+    options = ["--resume", "--no-dashboard"]
+    with LiveJob(tmp_path, f"{kind}.py", workers=2, shards=None, options=options, name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    expected = expected_of(kind)
+    assert ended.summary["resumed_at"] == expected["stopped_at"]
+    result = {name: pytest.approx(values, abs=1e-4) for name, values in expected["result"].items()}
+    assert json.loads((tmp_path / "result.json").read_text()) == result  # another CPU may round otherwise
+    if kind == "own":  # that release ran the end of the unfinished epoch at a stop, and recorded its row as provisional
+        rows = [f"epoch {epoch} ended after {6 * (epoch + 1)} steps" for epoch in range(3)]
+        assert (tmp_path / "epochs.log").read_text().splitlines() == rows
