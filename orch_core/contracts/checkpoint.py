@@ -1,7 +1,7 @@
 """The interface of checkpoint storage plugins, which store bytes and need not know the checkpoint format."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 
@@ -28,6 +28,22 @@ class Checkpoint:
     measured: Mapping[str, float] = field(default_factory=dict)
     logged: Mapping[str, float] = field(default_factory=dict)
     reported: tuple[int, ...] = ()
+
+
+class SizedChunks(Iterator[bytes]):
+    """An iterator over the chunks of an object whose size is known, for a store that must plan the upload.
+
+    Args:
+        chunks: The object's content.
+        size: The number of bytes in all chunks together. Also an attribute.
+    """
+
+    def __init__(self, chunks: Iterable[bytes], size: int) -> None:
+        self._chunks = iter(chunks)
+        self.size = size
+
+    def __next__(self) -> bytes:
+        return next(self._chunks)
 
 
 def scheme_of(place: str) -> str:
@@ -61,6 +77,7 @@ class CheckpointStore(ABC):
         Args:
             key: The object's key.
             data: The content, or an iterator of chunks. If the iterator raises an error, the old object must remain.
+                orch passes a :class:`SizedChunks` for every object that can be larger than 32 MiB.
         """
 
     @abstractmethod

@@ -1,7 +1,8 @@
 """A checkpoint store in a cloud bucket, built on the obstore library.
 
 Large objects are transferred in parts of CHUNK bytes, PARALLEL at a time, which bounds the memory of a stream and the
-duration of a request. Every request has a timeout, however the server behaves.
+duration of a request. Every request has a timeout, however the server behaves. An object has a limited number of parts,
+so a very large one is uploaded in larger parts.
 
 When a server has all parts of an object, it assembles them. That may take minutes, during which some servers send
 nothing. So an upload gets a much longer timeout once all data is handed over.
@@ -10,6 +11,7 @@ nothing. So an upload gets a much longer timeout once all data is handed over.
 import asyncio
 import contextlib
 import io
+import math
 import os
 import secrets
 import threading
@@ -23,13 +25,17 @@ from obstore.exceptions import AlreadyExistsError, BaseError
 
 from orch_checkpoint_obstore import clouds, expiry
 from orch_checkpoint_obstore.failures import explained, is_no_bucket, silent
-from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks, scheme_of
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 
 if TYPE_CHECKING:
     from obstore import GetResult
 
-CHUNK = 16 * 1024 * 1024  # S3 takes 10,000 parts: objects of up to 160 GB
+CHUNK = 16 * 1024 * 1024
+# The limits of S3 and Google Cloud Storage; Azure's are higher. Within them, a part has at most 525 MiB, which all
+# three accept.
+MOST_PARTS = 10_000
+LARGEST_OBJECT = 5 << 40  # bytes
 PARALLEL = 4
 ANSWER_S = 15.0  # for a request that moves at most one chunk
 PARTS_S = 60.0  # for one of PARALLEL concurrent chunks
@@ -60,11 +66,18 @@ class BucketStore(CheckpointStore):
         self._proven = False  # the server honours conditional writes
 
     def put(self, key: str, data: bytes | Iterator[bytes]) -> None:
+        size = len(data) if isinstance(data, bytes) else data.size if isinstance(data, SizedChunks) else 0
+        if size > LARGEST_OBJECT:
+            raise ConfigurationError(
+                f"{key} would have {size / 1e9:,.1f} GB, and a bucket takes objects of up to "
+                f"{LARGEST_OBJECT / 1e9:,.1f} GB: use more workers or servers, so that each writes less, or a folder"
+            )
         with self._explained():
-            if isinstance(data, bytes) and len(data) <= CHUNK:
+            if isinstance(data, bytes) and size <= CHUNK:
                 obstore.put(self._quick, key, data, use_multipart=False)
             else:
-                asyncio.run(self._upload(key, (data,) if isinstance(data, bytes) else data))
+                part_size = max(CHUNK, math.ceil(size / MOST_PARTS))
+                asyncio.run(self._upload(key, (data,) if isinstance(data, bytes) else data, part_size))
 
     def put_if_absent(self, key: str, data: bytes) -> bool:
         """Write an object unless `key` exists, and return whether this call created it.
@@ -115,30 +128,33 @@ class BucketStore(CheckpointStore):
         except BaseError as error:
             raise explained(self._url, error) from error
 
-    async def _upload(self, key: str, data: Iterable[bytes]) -> None:
-        """Upload `data` in parts.
+    async def _upload(self, key: str, data: Iterable[bytes], part_size: int) -> None:
+        """Upload `data` in parts of `part_size` bytes.
 
         The upload fails if the server accepts nothing for PARTS_S, or has not finished COMPLETE_S after the end of
-        `data`.
+        `data`. Both times grow with the size of a part.
         """
+        parts_s = PARTS_S * part_size / CHUNK
+        complete_s = COMPLETE_S * part_size / CHUNK
+        client = self._uploads if part_size == CHUNK else clouds.opened(self._url, complete_s)
         now = asyncio.get_running_loop().time
         nonce = secrets.token_hex(16)
 
         async def taken() -> AsyncIterator[memoryview]:
             for piece in data:
                 for at in range(0, len(piece), CHUNK):
-                    limit.reschedule(now() + PARTS_S)
+                    limit.reschedule(now() + parts_s)
                     yield memoryview(piece)[at : at + CHUNK]
-            limit.reschedule(now() + COMPLETE_S)
+            limit.reschedule(now() + complete_s)
 
         try:
-            async with asyncio.timeout(PARTS_S) as limit:
+            async with asyncio.timeout(parts_s) as limit:
                 await obstore.put_async(
-                    self._uploads,
+                    client,
                     key,
                     taken(),
                     attributes={NONCE: nonce},
-                    chunk_size=CHUNK,
+                    chunk_size=part_size,
                     max_concurrency=PARALLEL,
                 )
         except (BaseError, FileNotFoundError, TimeoutError) as error:

@@ -13,6 +13,7 @@ import pytest
 
 from orch_checkpoint_obstore import store as module
 from orch_checkpoint_obstore.store import BucketStore
+from orch_core.contracts.checkpoint import SizedChunks
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.plugins import Plugins
 from orch_core.testing.checkpoint import CheckpointSuite
@@ -73,6 +74,35 @@ def test_a_large_object_travels_in_parts(store, monkeypatch, tmp_path):
         assert store.get("large") == data
         assert store.get("large", 7, size + 9) == data[7 : size + 9]
         store.delete("large")
+
+
+@pytest.mark.parametrize("scheme", ["s3", "gs"])
+def test_a_very_large_object_gets_larger_parts_instead_of_too_many(serve, bucket, use, monkeypatch, tmp_path, scheme):
+    parts = []
+
+    class Counts(bucket):
+        def do_PUT(self):
+            parts.append(int(self.headers["Content-Length"]))
+            super().do_PUT()
+
+    use(serve(Counts))
+    monkeypatch.setattr(module, "CHUNK", 1 << 20)
+    monkeypatch.setattr(module, "MOST_PARTS", 2)
+    store = BucketStore(URL.replace("s3", scheme))
+    data = os.urandom(1024) * 11_000 + b"odd"
+    for given in (data, SizedChunks([data[:1000], data[1000:]], len(data))):
+        parts.clear()
+        store.put("large", given)
+        assert (len(parts), sum(parts)) == (2, len(data))
+        assert (tmp_path / "server/bucket/some/folder/large").read_bytes() == data
+
+
+def test_an_object_above_the_size_limit_is_refused_before_anything_is_uploaded(store):
+    chunks = iter([b"rows"])
+    with pytest.raises(ConfigurationError, match="use more workers or servers"):
+        store.put("huge", SizedChunks(chunks, module.LARGEST_OBJECT + 1))
+    assert [*chunks] == [b"rows"]
+    assert not [*store.list("")]
 
 
 def test_half_an_upload_leaves_nothing(serve, bucket, use, tmp_path):

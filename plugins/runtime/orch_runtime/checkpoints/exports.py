@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, Final
 
-from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_runtime.checkpoints import block_bases, block_index, doubts, manifests, runs, starts, tensor_pool, tensors
@@ -238,10 +238,11 @@ def _copy_whole_blocks(
                 checksums[place].append(crc)
 
     key = f"{row['key'].removesuffix('.safetensors')}.tables.safetensors"
-    target.put(key, content())
+    size = len(header) + sum(tensor.size for tensor in described)
+    target.put(key, SizedChunks(content(), size))
     return {
         "key": key,
-        "bytes": len(header) + sum(tensor.size for tensor in described),
+        "bytes": size,
         "crc32": checksums[places[-1]][-1],
         "dense_bytes": len(header),
         "dense_crc32": zlib.crc32(header),
@@ -263,26 +264,24 @@ def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
     yield shard
 
 
-def _joined(store: CheckpointStore, pooled: Sequence[tensors.Part], on_progress: OnProgress) -> Iterator[bytes]:
+def _joined(store: CheckpointStore, pooled: Sequence[tensors.Part], on_progress: OnProgress) -> SizedChunks:
     """Combine separately stored tensors into one safetensors file, and return its bytes in chunks."""
     inside = tensors.contents(pooled)
     layout = tensors.Layout.of(inside.values(), {key: [key] for key in inside})
     rows = {tensor.key: row for row, (tensor,) in pooled}
     in_order = (tensors.pieces(store, rows[key], on_progress) for key in layout.offsets)
-    return chain([layout.header], chain.from_iterable(in_order))
+    return SizedChunks(chain([layout.header], chain.from_iterable(in_order)), layout.size)
 
 
-def _put(store: CheckpointStore, key: str, pieces: Iterable[bytes]) -> PartRow:
+def _put(store: CheckpointStore, key: str, pieces: SizedChunks) -> PartRow:
     """Write a file, and return its key, size and checksum for the manifest."""
-    size = 0
     crc = 0
 
     def measured() -> Iterator[bytes]:
-        nonlocal size, crc
+        nonlocal crc
         for piece in pieces:
-            size += len(piece)
             crc = zlib.crc32(piece, crc)
             yield piece
 
-    store.put(key, measured())
-    return {"key": key, "bytes": size, "crc32": crc}
+    store.put(key, SizedChunks(measured(), pieces.size))
+    return {"key": key, "bytes": pieces.size, "crc32": crc}
