@@ -233,8 +233,8 @@ def test_with_keep_best_a_checkpoint_does_not_depend_on_a_base_that_exists_only_
             job.store.delete(key)
 
     job.run(3, before=empty_pool, keep_best="loss")
-    job.assert_restores(job.names[1])
-    assert manifests.step_of(job.names[1]) == 2
+    assert [*map(manifests.step_of, job.names)] == [2, 3]
+    job.assert_all_restore()
 
 
 def test_a_weight_that_is_not_finite_is_noticed_among_the_changed_rows_and_in_a_base(job, monkeypatch):

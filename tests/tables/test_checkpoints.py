@@ -127,12 +127,14 @@ def test_damaged_table_rows_fail_an_export_and_make_a_single_process_resume_from
     training, tmp_path, capsys
 ):
     damage_first_block(training.store, training.manifest)
+    with pytest.raises(MalformedMessage, match=r"is damaged, at words.weight\[block 0\]"):
+        load(training.store, training.name).blocks.verify()
     with pytest.raises(MalformedMessage, match="is damaged"):
         tensors.check(training.store, training.manifest)
     with pytest.raises(MalformedMessage, match="is damaged"):
         exports.write_file(training.store, training.manifest, tmp_path / "model.safetensors", lambda _: None)
     torch.testing.assert_close(training.run(resume=(NEWEST,)), training.weights, rtol=0, atol=0)
-    assert "is damaged, at words.weight[block 0]" in capsys.readouterr().err
+    assert f"{training.name} is passed over" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

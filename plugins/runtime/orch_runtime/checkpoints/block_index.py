@@ -80,6 +80,11 @@ def tensor_key(name: str, block: int, index: int | str) -> str:
     return f"{BLOCKS}{name}/{block}/{index}"
 
 
+def table_of(key: str) -> str:
+    """Return the name of the table in a result of :func:`tensor_key`."""
+    return key.removeprefix(BLOCKS).rsplit("/", 2)[0]
+
+
 def sections(store: CheckpointStore, manifest: Manifest) -> dict[tuple[str, int], Sequence[TensorFileRow]]:
     """Return where a checkpoint stores each block (range of rows) of its tables.
 

@@ -41,7 +41,7 @@ COMPARED = "compared"  # an empty file: the members' states were equal when the 
 _PART = (
     r"part-\d+-of-\d+(\.(save|alone|rank|extra)-\d+)*\.(json|((pooled|tables)\.)?safetensors|[0-9a-f]{12}\.references)"
 )
-_OWN_KEY = re.compile(rf"[0-9a-f]{{11}}-step-\d{{9,}}-\d+/(manifest\.json|{CLAIM}|{COMPARED}|{_PART})")
+_OWN_KEY = re.compile(rf"[0-9a-f]{{11}}-step-\d{{9,}}-\d+/(manifest\.json|{CLAIM}|{COMPARED}|{_PART}(\.damaged)?)")
 
 
 def is_own(key: str) -> bool:
@@ -169,6 +169,12 @@ def format_of(manifest: Manifest) -> int:
 def reference_files(rows: Iterable[PartRow]) -> list[ReferencesRow]:
     """Return the entries of the files in which the parts `rows` list the tensors that they use in the pool."""
     return [file for row in rows for file in (row.get("references"), row.get("bases")) if file is not None]
+
+
+def files(manifest: Manifest) -> list[str]:
+    """Return the keys of the files in a checkpoint's folder that are needed to load it, apart from the manifest."""
+    rows = manifest.get("parts", ())
+    return [*(row["key"] for row in rows), *(file["key"] for file in reference_files(rows))]
 
 
 def own_bytes(manifest: Manifest) -> int:

@@ -10,6 +10,7 @@ from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_runtime.checkpoints import doubts, manifests, starts
 from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.known_damage import KnownDamage
 from orch_runtime.protocol.checkpoint.ancestry import Runs
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
 from orch_runtime.protocol.checkpoint.records import Entry, Start, Trust
@@ -35,6 +36,7 @@ class RunsReader:
         self._chooses = chooses
         self._entries: dict[str, Entry] = {}
         self._starts: dict[str, Start] = {}
+        self._damage: KnownDamage | None = None
 
     def read(self, keys: Collection[str]) -> Runs:
         """Return a description of all runs in the store and of their checkpoints.
@@ -50,7 +52,9 @@ class RunsReader:
         self._starts |= {starts.key_of(start): start for start in records if start is not None}
         self._starts = {key: start for key, start in self._starts.items() if key in keys}
         in_doubt = doubts.among(self._entries, keys)
-        return Runs((_as_listed(entry, keys, in_doubt) for entry in self._entries.values()), self._starts.values())
+        damage = self._damage = KnownDamage(self._store, keys, self._damage)
+        listed = (_as_listed(entry, keys, in_doubt, damage) for entry in self._entries.values())
+        return Runs(listed, self._starts.values())
 
     def forget(self, names: Iterable[str]) -> None:
         """Drop the cached manifests of the checkpoints `names`, because they may have been replaced."""
@@ -89,7 +93,7 @@ def entry_of(name: str, manifest: Manifest) -> Entry:
         manifests.known(name, manifest),
         starts.start_of(manifests.run_of(name), manifest, manifests.origins(manifest)),
         trust=trust_of(manifest, is_marked=False),
-        is_copy=bool(manifest.get("copy")) or any(".pooled." in key for key in _files(manifest)),
+        is_copy=bool(manifest.get("copy")) or any(".pooled." in key for key in manifests.files(manifest)),
         is_end=manifests.is_end(manifest),
         is_final=manifests.is_end(manifest) or bool(manifest.get("ended_by_script")),
         spoilt=manifests.spoilt(manifest),
@@ -111,25 +115,17 @@ def trust_of(manifest: Manifest, *, is_marked: bool) -> Trust:
     return Trust.NOT_COMPARED if trust is Trust.COMPARED and omits_blocks else trust
 
 
-def _as_listed(entry: Entry, keys: Collection[str], in_doubt: Collection[str]) -> Entry:
+def _as_listed(entry: Entry, keys: Collection[str], in_doubt: Collection[str], damage: KnownDamage) -> Entry:
     """Update a checkpoint's `entry` from `keys`, a listing of its store.
 
-    The listing shows whether files are missing, and whether the checkpoint is marked as verified. `in_doubt` has the
+    The listing shows whether files are lost, and whether the checkpoint is marked as verified. `in_doubt` has the
     names of the checkpoints that are marked as possibly corrupted.
-
-    The files of tensors that checkpoints share are not checked, because the script may be able to rebuild them.
     """
     if entry.name in in_doubt:
         entry = replace(entry, trust=Trust.IN_DOUBT)
     elif f"{entry.name}/{manifests.COMPARED}" in keys and entry.manifest:
         entry = replace(entry, trust=trust_of(entry.manifest, is_marked=True))
-    missing = [key for key in _files(entry.manifest) if key not in keys]
-    return replace(entry, damage=f"{missing[0]} is missing") if missing else entry
-
-
-def _files(manifest: Manifest) -> list[str]:
-    rows = manifest.get("parts", ())
-    return [*(row["key"] for row in rows), *(file["key"] for file in manifests.reference_files(rows))]
+    return replace(entry, damage=entry.damage or damage.why_unusable(entry.manifest))
 
 
 def _unreadable(name: str, why: str) -> Entry:

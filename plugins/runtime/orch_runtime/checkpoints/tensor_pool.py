@@ -35,8 +35,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
 from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints import damage_notes
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.protocol.checkpoint.manifest_types import FileRow, TensorFileRow
 
@@ -161,7 +162,7 @@ def references(store: CheckpointStore, file: FileRow | None) -> dict[str, Refere
     except KeyError as error:
         raise MalformedMessage(f"{file['key']} is missing") from error
     if zlib.crc32(data) != file["crc32"]:
-        raise MalformedMessage(f"{file['key']} is damaged")
+        raise damage_notes.report(store, {"key": file["key"], "bytes": file["bytes"], "crc32": file["crc32"]})
     return msgspec.json.decode(data, type=dict[str, Reference])
 
 
@@ -179,14 +180,21 @@ class Sweeper:
         """Delete the separately stored frozen tensors that no checkpoint uses any more.
 
         A marker file announces each deletion. If an earlier, interrupted call has left a marker for an unused tensor,
-        that marker is deleted, too.
+        that marker is deleted, too. A tensor stays if it can stand in for a missing or damaged one that is in use.
         """
-        unused = {match[0] for key in self._store.list(POOL) if (match := _KEY.match(key))}
-        if not (unused and (unused := unused - self._in_use())):
+        existing = {*self._store.list(POOL)}
+        unused = {match[0] for key in existing if (match := _KEY.match(key))}
+        in_use = self._in_use() if unused else set()
+        noted = damage_notes.noted(existing)
+        lost = {sha256_of(key) for key in in_use if key in noted or key not in existing}
+        lost -= {sha256_of(key) for key in (in_use & existing) - noted}
+        if not (unused := {key for key in unused - in_use if sha256_of(key) not in lost}):
             return
         for_each(lambda key: self._store.put(f"{key}{MARK}", b""), sorted(unused))
         # The mark of a tensor that is in use after all must stay: another sweeper may rely on it.
-        for_each(self._delete, sorted(unused - self._in_use()))
+        deleted = unused - self._in_use()
+        for_each(self._delete, sorted(deleted))
+        for_each(lambda key: damage_notes.withdraw(self._store, key), sorted(deleted & noted))
 
     def restore(self, keys: Iterable[str]) -> None:
         """Repair checkpoints whose shared tensors are missing, by copying stored tensors with the same SHA-256.
@@ -200,7 +208,8 @@ class Sweeper:
         sources = {sha256_of(key): key for key in wanted & existing}
         for key in sorted(wanted - existing):
             if source := sources.get(sha256_of(key)):
-                self._store.put(key, (self._store.get(source, at, at + PIECE) for at in range(0, size_of(key), PIECE)))
+                pieces = (self._store.get(source, at, at + PIECE) for at in range(0, size_of(key), PIECE))
+                self._store.put(key, SizedChunks(pieces, size_of(key)))
 
     def users(self, keys: Iterable[str]) -> dict[str, set[str]]:
         """Map each checkpoint's name to the keys of the shared tensors that it uses. `keys` lists the whole store."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import IO, Any
 
-from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
 from orch_core.contracts.errors import MalformedMessage
-from orch_runtime.checkpoints import block_bases, block_index, manifests, tensor_pool, verified_reads
+from orch_runtime.checkpoints import block_bases, block_index, damage_notes, manifests, tensor_pool, verified_reads
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.regions import Box, is_partition, runs
 from orch_runtime.checkpoints.verified_reads import OnProgress, Span
@@ -96,7 +96,7 @@ def dense_parts(store: CheckpointStore, manifest: Manifest) -> list[Part]:
         dense = [tensor for tensor in _stored(store, row) if not tensor.key.startswith(block_index.BLOCKS)]
         section = block_index.dense_section(row)
         if any(tensor.end > section["bytes"] for tensor in dense):
-            raise MalformedMessage(f"{row['key']} is damaged")
+            raise damage_notes.report(store, section)
         return [(section, dense), *pooled(store, row)]
 
     files_by_row = for_each(files_of, manifest["parts"])
@@ -160,7 +160,7 @@ def _with_regions(found: Iterable[Part], manifest: Manifest) -> list[Part]:
     return done
 
 
-def _stored(store: CheckpointStore, row: TensorFileRow) -> list[Stored]:
+def _stored(store: CheckpointStore, row: PartRow) -> list[Stored]:
     key = row["key"]
     try:
         length = int.from_bytes(store.get(key, 0, 8), "little")
@@ -172,12 +172,12 @@ def _stored(store: CheckpointStore, row: TensorFileRow) -> list[Stored]:
             dtype = missing.get(f"{MISSING}{name}", "")
             tensors.append(Stored(name, entry["dtype"], tuple(entry["shape"]), begin, end, dtype))
         is_whole = all(8 * t.size == prod(t.dims) * t.item_bits and t.end <= row["bytes"] for t in tensors)
-    except KeyError as error:
-        raise MalformedMessage(f"{key} is {'missing' if error.args == (key,) else 'damaged'}") from error
-    except (ValueError, TypeError, AttributeError) as error:
-        raise MalformedMessage(f"{key} is damaged") from error
+    except (KeyError, ValueError, TypeError, AttributeError) as error:
+        if error.args == (key,):
+            raise MalformedMessage(f"{key} is missing") from error
+        raise damage_notes.report(store, block_index.dense_section(row)) from error
     if not is_whole:
-        raise MalformedMessage(f"{key} is damaged")
+        raise damage_notes.report(store, block_index.dense_section(row))
     return sorted(tensors, key=lambda tensor: (tensor.begin, tensor.end))
 
 
@@ -256,6 +256,27 @@ def check(store: CheckpointStore, manifest: Manifest, on_progress: OnProgress = 
                 pass
 
 
+def why_unloadable(store: CheckpointStore, manifest: Manifest) -> str:
+    """Read a checkpoint, and return why a job could not resume from it, or "" if it could.
+
+    Unlike :func:`check`, this accepts a damaged base that has an intact copy, and damaged frozen weights, which the
+    script may have.
+    """
+    try:
+        blocks = block_index.sections(store, manifest)
+        frozen = [tensor_pool.references(store, row.get("references")) for row in manifest["parts"]]
+    except MalformedMessage as error:
+        return str(error)
+    needed = [block_index.dense_section(row) for row in manifest["parts"]]
+    replaceable = [reference.file for references in frozen for reference in references.values()]
+    for (name, _), sections in blocks.items():
+        is_frozen = block_index.is_untrained(manifest, name) and "changes" in sections[0]
+        (replaceable if is_frozen else needed).extend(sections)
+    for row in replaceable:
+        damage_of(store, row)  # which leaves a note
+    return next(filter(None, (damage_of(store, row) for row in needed)), "")
+
+
 def damage_of(store: CheckpointStore, row: TensorFileRow, on_progress: OnProgress = lambda _: None) -> str:
     """Read the file `row`, and return why it cannot be used, or "" if it is intact."""
     try:
@@ -272,6 +293,10 @@ def pieces(store: CheckpointStore, row: TensorFileRow, on_progress: OnProgress =
     `row` is the file's entry in the manifest. Raises MalformedMessage if the file is missing. A wrong size or checksum
     raises the same error, but only at the end of the file.
     """
+    return SizedChunks(_pieces(store, row, on_progress), row["bytes"])
+
+
+def _pieces(store: CheckpointStore, row: TensorFileRow, on_progress: OnProgress) -> Iterator[bytes]:
     if "changes" in row:  # one tensor of a block, which is small enough to be put together in memory
         whole = memoryview(bytearray(row["bytes"]))
         block_bases.read_into(store, row, whole, BASE_PIECE)

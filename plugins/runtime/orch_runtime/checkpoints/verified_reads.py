@@ -1,20 +1,23 @@
 """Functions that read a checkpoint's files in chunks and verify their checksums.
 
-In this module, an argument called `row` is a file's entry in the checkpoint's manifest.
+In this module, an argument called `row` is a file's entry in the checkpoint's manifest. A wrong size or checksum
+leaves a note in the store (:mod:`.damage_notes`).
 """
 
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints import damage_notes
 from orch_runtime.checkpoints.tensor_pool import why_missing
 from orch_runtime.protocol.checkpoint.manifest_types import TensorFileRow
 
 AHEAD = 2  # pieces that are read ahead
+PIECE = 8 << 20  # bytes that `is_intact` reads at a time
 
 OnProgress = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
 Span = tuple[int, int]  # the first byte, and the one after the last
@@ -25,6 +28,24 @@ def whole_file(store: CheckpointStore, row: TensorFileRow, piece_size: int) -> I
 
     Raises MalformedMessage if the file is missing. A wrong size or checksum raises it, too, after the last chunk.
     """
+    if not (yield from _checked(store, row, piece_size)):
+        raise damage_notes.report(store, row)
+
+
+def is_intact(store: CheckpointStore, row: TensorFileRow) -> bool:
+    """Read what :func:`whole_file` would yield, and return whether it is intact. This leaves no note."""
+    pieces = _checked(store, row, PIECE)
+    try:
+        while True:
+            next(pieces)
+    except StopIteration as end:
+        return bool(end.value)
+    except MalformedMessage:
+        return False
+
+
+def _checked(store: CheckpointStore, row: TensorFileRow, piece_size: int) -> Generator[bytes, None, bool]:
+    """Yield the chunks of `row`, and then return whether their size and checksum are right."""
     key = row["key"]
     size = int(row["bytes"])
     start = row.get("start", 0)
@@ -38,8 +59,7 @@ def whole_file(store: CheckpointStore, row: TensorFileRow, piece_size: int) -> I
         crc = zlib.crc32(piece, crc)
         if piece and seen <= size:
             yield piece
-    if seen != size or crc != row["crc32"]:
-        raise MalformedMessage(f"{key} is damaged")
+    return seen == size and crc == row["crc32"]
 
 
 def read_into(store: CheckpointStore, row: TensorFileRow, target: memoryview, piece_size: int) -> None:
@@ -64,10 +84,12 @@ def blocks(store: CheckpointStore, row: TensorFileRow, wanted: Iterable[Span]) -
     if numbers and numbers[-1] + 1 >= len(crcs):
         raise MalformedMessage(f"{key} is damaged")
     spans = [(number * block, min((number + 1) * block, size)) for number in numbers]
-    for number, piece in zip(numbers, _fetched(store, key, spans), strict=True):
-        if zlib.crc32(piece, crcs[number]) != crcs[number + 1]:
-            raise MalformedMessage(f"{key} is damaged")
-        yield number * block, piece
+    for number, (start, end), piece in zip(numbers, spans, _fetched(store, key, spans), strict=True):
+        before, after = crcs[number : number + 2]
+        if zlib.crc32(piece, before) != after:
+            chunk: TensorFileRow = {"key": key, "start": start, "bytes": end - start, "crc32": after}
+            raise damage_notes.report(store, {**chunk, "crc32_before": before})
+        yield start, piece
 
 
 def _fetched(store: CheckpointStore, key: str, spans: Iterable[Span]) -> Iterator[bytes]:

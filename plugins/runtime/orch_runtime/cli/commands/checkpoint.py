@@ -34,10 +34,10 @@ from orch_runtime.frontend.options.shared import job_option, json_option, locati
 from orch_runtime.frontend.output import final_state
 from orch_runtime.frontend.output.read_progress import read_progress, sized
 from orch_runtime.frontend.resume import missing_marks
-from orch_runtime.frontend.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
+from orch_runtime.frontend.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed, read_chosen
 from orch_runtime.frontend.resume.find_checkpoints import locations, store_in, store_of
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
-from orch_runtime.protocol.checkpoint.records import Trust
+from orch_runtime.protocol.checkpoint.records import Entry, Trust
 
 Exporter = Callable[[CheckpointStore, Manifest, Path, Callable[[int], None]], Mapping[str, str] | None]
 Callback = TypeVar("Callback", bound=Callable[..., Any])
@@ -88,6 +88,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
         text = f"{row['name']}  step {row['step']}  {size}  {at}"
         remark = "not finite" if row["finite"] is False else "best" if row["best"] else ""
         trust = "in doubt: the workers' states differed" if row["in_doubt"] else row["trust"]
+        trust = "damaged" if row["damage"] else trust
         click.echo("  ".join(filter(None, (text, trust, f"(kept: {row['kept']})", _shown(row["metrics"]), remark))))
     if not rows:
         click.echo(NONE_YET)
@@ -150,23 +151,26 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     form = form or ENDINGS.get(path.suffix.lower(), "")
     write, what = _exporter(form, path)
     store = _store(job, location)
-    chosen, trust = _choose(store, name)
-    manifest = manifests.read(store, chosen)
-    if form in ("pt", "dcp") and (table_bytes := block_index.total_bytes(manifest)):
-        _complain(
-            f"the format {form} needs whole tables, so {sized(table_bytes)} are mapped into memory from a temporary "
-            f"file beside {path}; an export to .safetensors needs only a small buffer"
-        )
-    with read_progress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
-        try:
-            missing = write(store, {**manifest, "trust": trust.value}, path, progress)
-        except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
-            raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
-    _report_trust(trust)
-    click.echo(f"{what} of {chosen} are in {path}")
+
+    def attempt(entry: Entry) -> Mapping[str, str] | None:
+        manifest = manifests.read(store, entry.name)
+        if form in ("pt", "dcp") and (table_bytes := block_index.total_bytes(manifest)):
+            _complain(
+                f"the format {form} needs whole tables, so {sized(table_bytes)} are mapped into memory from a "
+                f"temporary file beside {path}; an export to .safetensors needs only a small buffer"
+            )
+        with read_progress(f"{entry.name} to {path}", manifests.total_bytes(manifest)) as progress:
+            try:
+                return write(store, {**manifest, "trust": entry.trust.value}, path, progress)
+            except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
+                raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
+
+    chosen, missing = read_chosen(store, name, attempt, _complain)
+    _report_trust(chosen.trust)
+    click.echo(f"{what} of {chosen.name} are in {path}")
     for tensor, dtype in (missing or {}).items():
         click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
-    if absent := [key for model in manifest["models"] for key, stored in model.items() if not stored]:
+    if absent := [key for model in chosen.manifest["models"] for key, stored in model.items() if not stored]:
         more = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
         click.echo(f"the export lacks {absent[0]}{more}, which state_dict() computes: save the model in your script")
 
@@ -207,20 +211,23 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
     `orch run --resume --checkpoint FOLDER|URL` continues from the copy.
     """
     store = _store(job, location)
-    chosen, trust = _choose(store, name)
-    manifest = manifests.read(store, chosen)
-    spec = JobSpec(JobName(manifest["job"]), checkpoint=location_of(destination))
-    target = plugins.installed().make_checkpoint_store(spec.checkpoint_url(""))
-    unsent = _unsent(spec)
-    with read_progress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
-        try:
-            exports.copy(store, chosen, target, progress)
-        except OSError as error:
-            raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
-    if unsent is not None:
-        manifests.delete(unsent, chosen)  # the local copy no longer awaits upload
-    _report_trust(trust)
-    click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
+
+    def attempt(entry: Entry) -> None:
+        manifest = manifests.read(store, entry.name)
+        spec = JobSpec(JobName(manifest["job"]), checkpoint=location_of(destination))
+        target = plugins.installed().make_checkpoint_store(spec.checkpoint_url(""))
+        unsent = _unsent(spec)
+        with read_progress(f"{entry.name} to {destination}", manifests.total_bytes(manifest)) as progress:
+            try:
+                exports.copy(store, entry.name, target, progress)
+            except OSError as error:
+                raise ConfigurationError(f"{entry.name} cannot be copied to {destination}: {_why(error)}") from error
+        if unsent is not None:
+            manifests.delete(unsent, entry.name)  # the local copy no longer awaits upload
+
+    chosen, _ = read_chosen(store, name, attempt, _complain)
+    _report_trust(chosen.trust)
+    click.echo(f"{chosen.name} is copied to {destination.rstrip('/')}/{chosen.manifest['job']}/{chosen.name}")
 
 
 def _unsent(spec: JobSpec) -> CheckpointStore | None:
@@ -251,7 +258,7 @@ def rm(name: str, job: str | None, location: str | None) -> None:
     ]
     records = [key for key in store.list(f"{name}-") if starts.is_record(key)]
     try:
-        for chosen in matching if matching or records else [choose(store, name).name]:
+        for chosen in matching if matching or records else [choose(store, name, _complain).name]:
             manifests.delete(store, chosen)
             click.echo(f"{chosen} is deleted")
         for key in records:
@@ -276,7 +283,7 @@ def now(job: str | None) -> None:
 
 
 def _choose(store: CheckpointStore, wanted: str | None) -> tuple[str, Trust]:
-    entry = choose(store, wanted)
+    entry = choose(store, wanted, _complain)
     return entry.name, entry.trust
 
 

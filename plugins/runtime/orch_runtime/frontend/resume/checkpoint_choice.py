@@ -2,18 +2,24 @@
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from math import isfinite
-from typing import Any
+from typing import Any, TypeVar
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.checkpoints import manifests, runs
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_runtime.checkpoints import manifests, runs, tensors
+from orch_runtime.checkpoints.known_damage import KnownDamage
+from orch_runtime.protocol.checkpoint.ancestry import PASSED_OVER, Runs
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
 from orch_runtime.protocol.checkpoint.records import Entry, Trust
 
 BEST = "best"
 RUN = re.compile(r"[0-9a-f]{11}(-|$)")
 NONE_YET = "there is no complete checkpoint yet; --job NAME shows another job's"
+VERIFIED_BYTES = 256 << 20  # a listing reads the checkpoint that a job would resume from, unless it is larger
+
+Result = TypeVar("Result")
 
 
 def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict[str, Any]]:
@@ -23,33 +29,85 @@ def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict
     oldest to newest. `complain` is called with a message for each damaged checkpoint. A checkpoint whose metadata
     cannot be read gets no row.
     """
-    stored = runs.read(store)
+    stored = _with_verified_choice(store, runs.read(store))
     meant = stored.meant
+    if stored.next is not None and (why := frozen_loss(store, stored.entries[stored.next.names[-1]])):
+        complain(why)
     rows = []
     reasons = stored.reasons(meant or stored.head)
     best = None if meant is None else meant.best
     for entry in sorted(stored.entries.values(), key=lambda entry: meant is not None and meant.contains(entry.name)):
         if entry.damage:
-            complain(entry.damage)
+            complain(entry.damage if entry.name in entry.damage else f"{entry.name}: {entry.damage}")
         if entry.manifest:
-            marks = {"best": entry.name == best, "in_doubt": entry.trust is Trust.IN_DOUBT}
+            marks = {"best": entry.name == best, "in_doubt": entry.trust is Trust.IN_DOUBT, "damage": entry.damage}
             rows.append(_row(entry.name, entry.manifest) | marks | {"trust": entry.trust, "kept": reasons[entry.name]})
     return rows
 
 
-def choose(store: CheckpointStore, wanted: str | None) -> Entry:
+def _with_verified_choice(store: CheckpointStore, stored: Runs) -> Runs:
+    """Return `stored` with the damage that a resume would find, as far as its checkpoints are small enough to read."""
+    while stored.next is not None:
+        entry = stored.entries[stored.next.names[-1]]
+        is_small = manifests.total_bytes(entry.manifest) <= VERIFIED_BYTES
+        if not (is_small and (why := tensors.why_unloadable(store, entry.manifest))):
+            break
+        stored = _with_damage(stored, entry, why)
+    return stored
+
+
+def _with_damage(stored: Runs, entry: Entry, why: str) -> Runs:
+    return Runs({**stored.entries, entry.name: replace(entry, damage=why)}.values(), stored.starts)
+
+
+def frozen_loss(store: CheckpointStore, entry: Entry) -> str:
+    """Return a message if the checkpoint `entry` has lost frozen weights, which only the script may still have."""
+    why = KnownDamage(store, {*store.list("")}).lost_frozen(entry.manifest)
+    return why and f"only a script that loads the same frozen weights can resume from {entry.name}, because {why}"
+
+
+def read_chosen(
+    store: CheckpointStore, wanted: str | None, read: Callable[[Entry], Result], complain: Callable[[str], None]
+) -> tuple[Entry, Result]:
+    """Call `read` with the checkpoint that :func:`choose` selects, and return the checkpoint and the result.
+
+    `read` must raise MalformedMessage if the checkpoint is damaged. If `wanted` is None, the next older checkpoint is
+    tried then, as at a resume. `complain` is called with a message about each checkpoint that is skipped.
+    """
+    stored = runs.read(store)
+    entry = _choose(stored, wanted, complain)
+    while True:
+        try:
+            return entry, read(entry)
+        except MalformedMessage as error:
+            stored = _with_damage(stored, entry, str(error))
+            if wanted is not None or stored.meant is None:
+                raise
+            complain(PASSED_OVER.format(name=entry.name, why=error))
+            entry = stored.entries[stored.meant.latest]
+
+
+def choose(store: CheckpointStore, wanted: str | None, complain: Callable[[str], None] = lambda _: None) -> Entry:
     """Return the checkpoint in `store` that `wanted` selects. Raises ConfigurationError if nothing matches.
 
     `wanted` is a checkpoint's name, a step number, or "best" for the checkpoint with the best metric.
 
     If `wanted` is None, the newest checkpoint is chosen from the job's current run and the runs from which it was
-    resumed. Checkpoints with NaN or infinite weights are avoided if possible.
+    resumed. Checkpoints with NaN or infinite weights are avoided if possible. `complain` is called with a message for
+    each newer checkpoint that is known to be damaged.
     """
-    stored = runs.read(store)
+    return _choose(runs.read(store), wanted, complain)
+
+
+def _choose(stored: Runs, wanted: str | None, complain: Callable[[str], None]) -> Entry:
     if not stored.entries:
         raise ConfigurationError(NONE_YET)
     if wanted is None and stored.meant is not None:
-        return stored.entries[stored.meant.latest]
+        latest = stored.meant.latest
+        for name, entry in reversed(stored.entries.items()):
+            if entry.damage and stored.meant.contains(name) and manifests.age_of(name) > manifests.age_of(latest):
+                complain(PASSED_OVER.format(name=name, why=entry.damage))
+        return stored.entries[latest]
     if wanted is None:
         *_, newest = stored.entries.values()
         if newest.damage:

@@ -424,7 +424,11 @@ def _lacking(location: str, job: str | None, jobs: Sequence[str], which: str | N
 
 def _stuck(found: Sequence[StoredRuns], which: str | None) -> str:
     """Explain why a job cannot resume although it has checkpoints, or return "" if that is not the case."""
-    if which is not None or any(stored.runs.next for stored in found):
+    if which is not None:
+        named = (stored.runs.entries.get(stored.runs.find(which) or "") for stored in found)
+        damaged = next((entry for entry in named if entry is not None and entry.damage), None)
+        return "" if damaged is None else f"checkpoint {damaged.name} cannot be used: {damaged.damage}; {OTHER_WAYS}"
+    if any(stored.runs.next for stored in found):
         return ""
     if unusable := [stored for stored in found if stored.runs.damaged and not stored.runs.meant]:
         return f"job {unusable[0].job} has no complete checkpoint that can be used: {unusable[0].runs.damaged}"

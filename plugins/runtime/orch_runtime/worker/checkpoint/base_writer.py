@@ -18,7 +18,7 @@ from torch import Tensor
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
-from orch_runtime.checkpoints import block_bases, block_index, tensor_pool, tensors
+from orch_runtime.checkpoints import block_bases, block_index, damage_notes, tensor_pool, tensors
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.tensor_pool import Content, Reference
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
@@ -82,7 +82,9 @@ class BaseWriter:
         """
         if not part.increments:
             return part
-        avoided = block_bases.used_before(store, part.name) if self._alternates else ()
+        avoided = damage_notes.noted(store.list(tensor_pool.POOL))
+        if self._alternates:
+            avoided |= block_bases.used_before(store, part.name)
         increments = _without_copying(store, part, avoided) if part.last else part.increments
         try:
             return self._write(store, part, increments, avoided, check, find_room) if increments else part
@@ -148,6 +150,7 @@ class BaseWriter:
             if is_damaged(store, tensor.at(key), check):
                 check_exists(store, part, referred.file["key"])  # otherwise a sweeper may have deleted the tensor
                 upload(key)  # under the same key, which repairs the earlier checkpoints, too
+                damage_notes.withdraw(store, key)
                 self._warn(f"a stored copy of {tensor.block} was damaged, and is repaired: check the store")
 
         sizes = {sha256: tensor.size for sha256, tensor in distinct.items()}

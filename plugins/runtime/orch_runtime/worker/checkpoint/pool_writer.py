@@ -19,8 +19,8 @@ from typing import Any
 
 from torch import Tensor
 
-from orch_core.contracts.checkpoint import CheckpointStore
-from orch_runtime.checkpoints import tensor_pool
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
+from orch_runtime.checkpoints import damage_notes, tensor_pool
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.tensor_pool import Content, Reference
 from orch_runtime.dataplane.tensors.side_stream import SideStream
@@ -132,7 +132,8 @@ class PoolWriter:
             return {k: Reference(keys[c.sha256], c.crc32, *stored_as(part.tensors[k])) for k, c in contents.items()}
 
         def upload(sha256: str) -> None:
-            store.put(referred.keys[sha256], _verified_pieces(part, holders[sha256], sha256, check))
+            verified = _verified_pieces(part, holders[sha256], sha256, check)
+            store.put(referred.keys[sha256], SizedChunks(verified, sizes[sha256]))
 
         def repair(sha256: str) -> None:
             row: TensorFileRow = {
@@ -143,6 +144,7 @@ class PoolWriter:
             if is_damaged(store, row, check):
                 check_exists(store, part, referred.file["key"])  # otherwise a sweeper may have deleted the tensor
                 upload(sha256)  # under the same key, which repairs the earlier checkpoints, too
+                damage_notes.withdraw(store, row["key"])
                 self._warn(f"the stored copy of {holders[sha256]} was damaged, and is repaired: check the store")
 
         referred = tensor_pool.refer(store, part.stem, sizes, entries)

@@ -4,8 +4,9 @@ import json
 import logging
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 
 from torch import Tensor
 
@@ -14,6 +15,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
 from orch_runtime.checkpoints import doubts, manifests, runs, starts
+from orch_runtime.checkpoints.known_damage import KnownDamage
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
@@ -56,6 +58,7 @@ class CheckpointReader:
         self._not_chosen = ""  # why `NEWEST` does not stand for the newest checkpoint
         self.in_doubt: set[str] = set()  # as of the last listing
         self._marked_compared: set[str] = set()  # likewise
+        self._damage: KnownDamage | None = None  # likewise
         self.decided: Callable[[], Mapping[str, str]] = dict  # returns the run's decisions, which name damaged blocks
         self.verifies_blocks = False  # for a process without a replacement that could choose another checkpoint
 
@@ -85,7 +88,7 @@ class CheckpointReader:
         if store is None or not all(is_open for is_open, *_ in per_rank):
             return None
         passed_over = self._not_chosen
-        for name in per_rank[0][1]:
+        for name in chain(per_rank[0][1], self._forgotten(store, per_rank[0][1])):
             stored = self._load(store, name, model, sharder)
             if stored is None or not (manifests.is_beginning(stored.manifest) or self.is_repeated_end(stored)):
                 why = self.error if stored is None else ancestry.WHY_NO_BEGINNING
@@ -104,6 +107,25 @@ class CheckpointReader:
         if not self.error:  # the caller reports an error
             self._explain(passed_over)
         return None
+
+    def _forgotten(self, store: CheckpointStore, tried: Sequence[str]) -> Iterator[str]:
+        """Yield the checkpoints of earlier runs that have led up to this run, and are not among those `tried`.
+
+        The leader remembers only a few names, so it forgets the inherited ones as this run writes checkpoints. All
+        processes of a worker must iterate together.
+        """
+        own = [name for name in tried if manifests.run_of(name) == self._policy.run_id]
+        if not own:
+            return
+        names: Sequence[str] = ()
+        with suppress(Exception):  # a store plugin may raise anything; the error of the last checkpoint is reported
+            stored = runs.read(store)
+            start = next((entry.start for name in own if (entry := stored.entries[name]).start is not None), None)
+            names = () if start is None else stored.run(start).names
+        older = [
+            name for name in reversed(names) if name not in tried and manifests.run_of(name) != self._policy.run_id
+        ]
+        yield from self._ranks.gather("listing older checkpoints", older)[0]
 
     def _explain(self, passed_over: str) -> None:
         """Print the message `passed_over`, which says why this worker has skipped a checkpoint when resuming.
@@ -125,10 +147,10 @@ class CheckpointReader:
         stored = None
         why = ""
         try:
-            if damage := self._known_damage(name):
+            if damage := self._known_damage(store, name):
                 raise MalformedMessage(damage)
             stored = load(store, name, None if sharder is None else sharded, model)
-            if stored.blocks is not None and self.verifies_blocks:
+            if stored.blocks is not None and (self.verifies_blocks or stored.blocks.are_small):
                 stored.blocks.verify()
         except StoreOutage:
             raise
@@ -143,15 +165,25 @@ class CheckpointReader:
             return None
         return stored
 
-    def _known_damage(self, name: str) -> str:
-        """Return the error that a worker of this run reported when reading table rows from checkpoint `name`, or ""."""
-        return str(json.loads(self.decided().get(damage_decision(name), '""')))
+    def _known_damage(self, store: CheckpointStore, name: str) -> str:
+        """Return why the checkpoint `name` cannot be loaded, if the leader or the last listing shows that, or ""."""
+        assert self._damage is not None
+        if reported := str(json.loads(self.decided().get(damage_decision(name), '""'))):
+            return reported
+        try:
+            return self._damage.why_unusable(manifests.read(store, name))
+        except MalformedMessage as error:
+            return str(error)
+        except Exception:  # noqa: BLE001 - a store error is no damage, and loading the checkpoint reports it
+            return ""
 
     def first_step(self, names: Sequence[str]) -> GlobalStep:
         """Return the global step of the first checkpoint that :meth:`read` would try, or 0 if there is none."""
         store, present = self._list(names)
-        candidates = () if store is None else self._candidates(store, present, names)
-        name = next((candidate for candidate in candidates if not self._known_damage(candidate)), None)
+        if store is None:
+            return GlobalStep(0)
+        candidates = self._candidates(store, present, names)
+        name = next((candidate for candidate in candidates if not self._known_damage(store, candidate)), None)
         return GlobalStep(0 if name is None else manifests.step_of(name) or 0)
 
     def origin(self, names: Sequence[str]) -> tuple[Manifest, bool] | None:
@@ -256,6 +288,7 @@ class CheckpointReader:
                 present = sorted(manifests.whole(keys), key=manifests.age_of)
                 self.in_doubt = doubts.among(present, keys)
                 self._marked_compared = {key.partition("/")[0] for key in keys if key.endswith(manifests.COMPARED)}
+                self._damage = KnownDamage(store, {*keys})
                 return store, present
             except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
                 self.error = str(error) or type(error).__name__

@@ -1,8 +1,10 @@
 """Reading large tables from a checkpoint. Each worker reads only the ranges of rows (*blocks*) that it holds.
 
-So a damaged block is found only after all workers have settled on a checkpoint. The worker that finds it asks the
-leader to record the damage (:func:`damage_decision`), and exits. Training cannot continue without the block, so all
-other members exit, too. Their replacements see the recorded damage and skip that checkpoint.
+Every worker verifies small tables before it chooses a checkpoint. In a larger one, a damaged block is found only after
+all workers have settled on a checkpoint. The worker that finds it asks the leader to record the damage
+(:func:`damage_decision`), and exits. Training cannot continue without the block, so all other members exit, too. Their
+replacements skip that checkpoint, and all others that need the same file. Each such restart rules out a checkpoint, so
+it needs no limit, and does not count as a failed join.
 """
 
 import hashlib
@@ -24,6 +26,7 @@ from orch_runtime.protocol.checkpoint.manifest_types import Manifest, ScriptEntr
 from orch_runtime.worker.state.prepared import Prepared
 
 PIECE = 4 << 20  # bytes per read; a few pieces are in memory at a time
+SMALL_BYTES = 64 << 20  # for tables up to this total size, reading all blocks is faster than a restart
 OUTAGE_S = 300.0  # how long a read is repeated while the store fails
 LONGEST_PAUSE_S = 5.0  # between two attempts
 
@@ -62,6 +65,7 @@ class StoredBlocks:
     def __init__(self, store: CheckpointStore, checkpoint: str, manifest: Manifest) -> None:
         self.checkpoint = checkpoint
         self.layouts = block_index.layouts(manifest)
+        self.are_small = block_index.total_bytes(manifest) <= SMALL_BYTES
         self._untrained = {name for name in self.layouts if block_index.is_untrained(manifest, name)}
         self._store = store
         self._sections = block_index.sections(store, manifest)

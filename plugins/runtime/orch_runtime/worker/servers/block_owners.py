@@ -189,7 +189,9 @@ class BlockOwners(Owners):
             self._bridge.add_decisions({decision: json.dumps(str(error))}, are_final=False)
             self._bridge.wake()
             self._bridge.await_decision(decision, RECORDING_S)
-            self._bridge.give_way(why)
+            if decision in self._bridge.decided:
+                self._bridge.restart(why)
+            self._bridge.give_way(why)  # its replacement may try the same checkpoint, so the attempts need a limit
 
     def begin_step(self, step: Step, group: PeerGroup | None) -> None:
         super().begin_step(step, group)
