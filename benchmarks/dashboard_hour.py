@@ -114,7 +114,8 @@ class Worker:
 class Feed:
     """A sender of all simulated workers' telemetry over one gRPC connection."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, token: str) -> None:
+        self._metadata = (("authorization", f"Bearer {token}"),)
         self._channel = grpc.insecure_channel(address.removeprefix("http://"))
         self._calls = [
             self._channel.unary_unary(
@@ -126,7 +127,7 @@ class Feed:
 
     def send(self, at_s: float) -> None:
         waiting = [
-            call.future(body)
+            call.future(body, metadata=self._metadata)
             for worker in self._workers
             for call, body in zip(self._calls, worker.export(at_s), strict=True)
         ]
@@ -160,7 +161,7 @@ def job_folder(root: Path) -> Path:
 
 def viewers(page: str, count: int) -> Iterator[list[float]]:
     """Connect `count` viewers, and yield a growing list of the delays from export to the first viewer, in seconds."""
-    address = page.replace("http", "ws") + f"api/v1/stream?topics={TOPICS}"
+    address = page.replace("http", "ws").replace("?", f"api/v1/stream?topics={TOPICS}&")
     delays: list[float] = []
     with ExitStack() as opened:
         for number in range(count):
@@ -221,8 +222,9 @@ def main() -> None:
 
 
 def measure(dashboard: DashboardProcess, history_s: float, live_s: float) -> dict[str, Any]:
-    page = dashboard.start().partition("?")[0]
-    feed = Feed(dashboard.receiver())
+    dashboard.start()
+    page = dashboard.addresses["visit"]
+    feed = Feed(dashboard.receiver(), dashboard.addresses["token"])
     pid = int(dashboard.addresses["pid"])
     try:
         began = time.monotonic()

@@ -11,6 +11,7 @@ import asyncio
 import json
 import multiprocessing
 import os
+import secrets
 import time
 from multiprocessing.synchronize import Event
 
@@ -20,6 +21,7 @@ from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportM
 from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.receiver import serve_grpc
 from orch_dashboard_panel.store import Store
+from orch_dashboard_panel.tokens import SENDER_HEADER, Tokens
 
 METHOD = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export"
 WANTED_PER_S = 20_000
@@ -37,7 +39,7 @@ def request(worker: int, tick: int, points: int) -> bytes:
     return made.SerializeToString()
 
 
-def send(port: int, points: int, seconds: float, started: Event) -> None:
+def send(port: int, token: str, points: int, seconds: float, started: Event) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         export = channel.unary_unary(METHOD, request_serializer=bytes, response_deserializer=bytes)
         started.set()
@@ -46,17 +48,18 @@ def send(port: int, points: int, seconds: float, started: Event) -> None:
         while time.monotonic() < end:
             tick += 1
             bodies = [request(worker, tick, points) for worker in range(8)]
-            for call in [export.future(body) for body in bodies]:
+            for call in [export.future(body, metadata=((SENDER_HEADER, token),)) for body in bodies]:
                 call.result()
 
 
 async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
     """Return the points ingested per second of wall time and per second of this process's CPU time."""
     store = Store()
-    server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0")
+    tokens = Tokens(secrets.token_hex(16))
+    server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0", tokens)
     processes = multiprocessing.get_context("spawn")
     started = processes.Event()
-    client = processes.Process(target=send, args=(port, points, seconds, started))
+    client = processes.Process(target=send, args=(port, tokens.sender, points, seconds, started))
     client.start()
     await asyncio.to_thread(started.wait)
     began = time.monotonic()

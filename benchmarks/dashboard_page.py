@@ -52,7 +52,7 @@ def dashboard(simulated: int) -> Iterator[tuple[str, psutil.Process, LiveJob | N
     with tempfile.TemporaryDirectory() as home, LiveJob(Path(home), script, "--epochs=99999", options=options) as job:
         job.wait_step(200)
         addresses = json.loads((job.home / job.name / "dashboard.json").read_text())
-        yield addresses["page"], psutil.Process(addresses["pid"]), job
+        yield addresses["visit"], psutil.Process(addresses["pid"]), job
 
 
 def await_idle_browser() -> None:

@@ -64,7 +64,8 @@ def main() -> int:
         with subprocess.Popen(words, env={**os.environ, "ORCH_HOME": home}, stdout=subprocess.PIPE, text=True) as child:
             try:
                 assert child.stdout is not None
-                link = next(line for line in child.stdout if line.startswith("all your jobs:")).split()[-1]
+                child.stdout.readline()
+                link = json.loads(Path(home, "job-0", "dashboard.json").read_text())["all_jobs"]
                 for count in (FIRST_VISITS, options.visits):
                     for _ in range(count):
                         tab = Tab(browser.new_page(), link)

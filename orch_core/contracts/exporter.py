@@ -88,7 +88,7 @@ class Dashboard(ABC):
         """Start serving the page.
 
         Returns:
-            The page's URL, including an access token if one is required.
+            The page's URL, including an access token. orch prints it, so it may end up in a log that others read.
 
         Raises:
             PluginError: The dashboard could not be started.
@@ -96,6 +96,13 @@ class Dashboard(ABC):
 
     def receiver(self) -> str:
         """Return the ``http://HOST:PORT`` to which the job's processes send OTLP over gRPC, or "" for none."""
+        return ""
+
+    def receiver_headers(self) -> str:
+        """Return the headers that :meth:`receiver` requires, as in ``OTEL_EXPORTER_OTLP_HEADERS``, or "" for none.
+
+        The user's script inherits them, so they should permit nothing but sending telemetry.
+        """
         return ""
 
     def receiver_for_hosts(self) -> str:
@@ -127,7 +134,7 @@ class Dashboard(ABC):
     def show_all_jobs(self) -> None:
         """Let the user who starts this dashboard see their other jobs, too. `orch dashboard` calls it before `start`.
 
-        The job's token must still grant access to this job only.
+        The URL from :meth:`start` must still grant access to this job only.
         """
 
     def alert_settings(self) -> str:
@@ -140,8 +147,7 @@ class Dashboard(ABC):
     def stand_in(self, alert_settings: str) -> None:
         """Prepare to replace the dashboard of the host that submitted the job, with that dashboard's `alert_settings`.
 
-        orch calls this before :meth:`start`, on a worker's host. Other users may share that host, so the page must ask
-        for a token even on loopback.
+        orch calls this before :meth:`start`, on a worker's host.
 
         Raises:
             PluginError: This dashboard cannot move to another host. The default implementation always raises this.

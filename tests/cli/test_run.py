@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder as folders
-from orch_runtime.frontend.job_dashboard import sending_to
+from orch_runtime.frontend.job_dashboard import sending_to, with_headers
 
 
 def shell(*args, cwd, **env):
@@ -149,3 +149,10 @@ def test_telemetry_goes_to_the_dashboard_except_for_data_types_that_have_their_o
         f"{otlp}TRACES_PROTOCOL": "http/protobuf",
         f"{otlp}LOGS_PROTOCOL": "grpc",
     }
+
+
+def test_the_dashboards_header_joins_the_users_own_and_stays_away_from_other_receivers() -> None:
+    otlp = "OTEL_EXPORTER_OTLP_"
+    own = {f"{otlp}HEADERS": "key=all", f"{otlp}LOGS_HEADERS": "key=logs", f"{otlp}TRACES_ENDPOINT": "http://other"}
+    assert with_headers("a=b", own) == {f"{otlp}METRICS_HEADERS": "key=all,a=b", f"{otlp}LOGS_HEADERS": "key=logs,a=b"}
+    assert with_headers("", own) == {}

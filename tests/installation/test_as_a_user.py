@@ -142,8 +142,8 @@ def train_as_the_readme_says(environment, folder, weights, *, is_disturbed=True)
         job.wait_step(10)
         if is_disturbed:
             job.wait_out(job.kill_worker("w0.1"))
-        address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
-        job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
+        link = job.until("the dashboard's address", lambda: re.search(r"dashboard: (http\S+)\n", job.output()))[1]
+        job.until("the workers on the dashboard", lambda: "w1.1" in fetch(link.replace("?", "api/v1/job?")))
         if is_disturbed:
             job.wait_settled(3)  # a joiner that loses its source to the scaling is replaced, which is a second recovery
             subprocess.run(["orch", "scale", "1"], env=job.env, check=True)

@@ -26,7 +26,9 @@ def wait_for(what: str, found: Callable[[], Any]) -> Any:
 
 
 def ask(job: LiveJob, path: str, **params: object) -> Any:
-    page = wait_for("a page", lambda: re.findall(r"dashboard: (http[^?\s]+)", job.output()))[-1]
+    page, params["token"] = wait_for("a page", lambda: re.findall(r"dashboard: (http\S+)\?token=(\w+)", job.output()))[
+        -1
+    ]
     with urllib.request.urlopen(f"{page}api/v1/{path}?{urllib.parse.urlencode(params)}", timeout=HANG_S) as answer:
         return json.loads(answer.read())
 

@@ -17,7 +17,7 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 import orch_jobs
-from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, WAIT_MS, Tab, chromium
+from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, WAIT_MS, Tab, chromium, route
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.live import LiveJob, members, plain_weights
@@ -48,18 +48,14 @@ groups:
 pytestmark = [pytest.mark.live]
 
 
-def ask(address: str, path: str, token: str = "", body: bytes | None = None) -> Any:
-    headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
-    with urllib.request.urlopen(urllib.request.Request(address + path, body, headers), timeout=30) as answer:
+def ask(link: str, path: str, body: bytes | None = None) -> Any:
+    request = urllib.request.Request(route(link, path), body, {"content-type": "application/json"})
+    with urllib.request.urlopen(request, timeout=30) as answer:
         return json.loads(answer.read())
 
 
 def wait_for(what: str, found: Callable[[], Any]) -> Any:
     return wait_until(found, what, timeout_s=WAIT_S, interval_s=POLL_S)
-
-
-def page_of(job: LiveJob) -> str:
-    return printed_address(job).partition("?")[0]
 
 
 def printed_address(job: LiveJob) -> str:
@@ -73,13 +69,13 @@ def test_the_dashboard_shows_and_controls_a_job_and_the_job_survives_its_death(t
     options = ["--dashboard", "--dashboard-port", "0"]
     env = {"GATE": str(gate), "CRAWL_AT": "4"}
     with LiveJob(tmp_path, SMALL, workers=2, options=options, env=env) as job:
-        page = page_of(job)
+        page = printed_address(job)
         wait_for("steps on the page", lambda: ask(page, "api/v1/job")["status"].get("step", 0) >= 2)
         assert {row["id"] for row in ask(page, "api/v1/workers")["workers"]} == {"w0.1", "w1.1"}
         assert ask(page, "api/v1/cluster")["leader"]
         folder = job.home / job.name
-        token = json.loads((folder / "job.json").read_text())["token"]
-        assert "w1.1 leaves" in ask(page, "api/v1/workers/w1/drain", token, b"{}")["said"]
+        wait_for("the telemetry of the job", lambda: ask(page, "api/v1/query?query=loss")["data"]["result"])
+        assert "w1.1 leaves" in ask(page, "api/v1/workers/w1/drain", b"{}")["said"]
         os.kill(json.loads((folder / "dashboard.json").read_text())["pid"], signal.SIGKILL)
         gate.touch()
         ended = job.finish()
@@ -114,7 +110,7 @@ def test_three_clicks_lead_from_the_overview_to_a_slow_span_of_the_script(tmp_pa
             page.get_by_role("link", name="Download for Perfetto").click()
         events = json.loads(Path(download.value.path()).read_text())["traceEvents"]
         assert [event["dur"] >= 5e6 for event in events if event["name"] == "<b>fetch</b>"] == [True]
-        spans = ask(page_of(job), "api/v1/traces?name=augment")["spans"]
+        spans = ask(printed_address(job), "api/v1/traces?name=augment")["spans"]
         assert spans and all(span["parent"] for span in spans)
         tab.close()
 
@@ -129,10 +125,10 @@ def test_the_dashboard_shows_an_ended_job_even_if_a_users_file_shadows_a_standar
         shown = subprocess.Popen(words, cwd=project, env=job.env, stdout=subprocess.PIPE, text=True)
         assert shown.stdout is not None
         assert select.select([shown.stdout], [], [], WAIT_S)[0]
-        page = shown.stdout.readline().split()[-1].partition("?")[0]
+        page = shown.stdout.readline().split()[-1]
         wait_for("the end on the page", lambda: ask(page, "api/v1/job")["status"]["status"] == "finished")
         assert ask(page, "api/v1/views")["views"][0]["number"] == 1
-        with urllib.request.urlopen(page, timeout=2 * WAIT_S) as answer:
+        with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(page, timeout=2 * WAIT_S) as answer:
             assert b"bokeh" in answer.read()
         shown.send_signal(signal.SIGINT)
         assert shown.wait(WAIT_S) == 0
@@ -147,7 +143,7 @@ def test_the_printed_dashboard_url_shows_logs_permits_actions_and_works_after_th
     with LiveJob(tmp_path, script, workers=2, shards=2, options=options, env=env) as job, chromium() as browser:
         address = printed_address(job)
         assert job.job_file()["token"] not in address
-        owner, guest = Tab(page := browser.new_page(), address), Tab(browser.new_page(), page_of(job))
+        owner, guest = Tab(page := browser.new_page(), address), Tab(browser.new_page(), address)
         job.wait_settled(2)
         victim = members(job.wait_step(3))[-1]
         job.kill_worker(victim["id"])
@@ -159,10 +155,13 @@ def test_the_printed_dashboard_url_shows_logs_permits_actions_and_works_after_th
         expect(page.locator("#output pre")).to_contain_text(f"<b>process {victim['pid']}")
         page.get_by_placeholder("Search").press_sequentially("SECOND")
         expect(page.locator("#output pre")).to_have_text("second line")
-        guest.page.goto(f"{guest.address}#logs")
-        expect(guest.page.locator("#refusal")).to_be_visible()
         scalings = [tab.page.request.post(f"{tab.address}api/v1/scale", data={"workers": 2}) for tab in (owner, guest)]
         assert [answer.status for answer in scalings] == [200, 401]
+        guest.page.goto(guest.address)
+        expect(guest.page.get_by_text("orch dashboard --job NAME")).to_be_visible()
+        guest.page.get_by_label("Token").fill((job.home / job.name / "dashboard.token").read_text())
+        guest.page.get_by_role("button", name="Open").click()
+        guest.page.wait_for_selector("html[data-ready=yes]")
         guest.page.evaluate("requestAnimationFrame = () => 0")  # as in a hidden tab
 
         gate.touch()
@@ -212,7 +211,7 @@ def test_every_page_shows_a_death_and_a_new_leader_while_they_happen(tmp_path: P
     gate, options = tmp_path / "gate", ["--dashboard", "--dashboard-port", "0", "--deal", "equal"]
     env = {"EPOCHS": EPOCHS, "GATE": str(gate), "CRAWL_AT": STEPS, "PAUSE": "0.1", "SLOW_PLACE": "w1"}
     with LiveJob(tmp_path, SMALL, workers=3, shards=SHARDS, options=options, env=env) as job, chromium() as browser:
-        tab = Tab(browser.new_page(), page_of(job))
+        tab = Tab(browser.new_page(), printed_address(job))
         tab.open()
         tab.is_drawn("loss")
         job.wait_settled(3)
@@ -290,7 +289,7 @@ def test_the_buttons_scale_replace_and_remove_workers(tmp_path: Path) -> None:
     env = {"EPOCHS": "1000", "GATE": str(tmp_path / "gate"), "CRAWL_AT": "5000", "PAUSE": "0.1"}
     options = ["--dashboard", "--dashboard-port", "0"]
     with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=options, env=env) as job, chromium() as browser:
-        tab = Tab(browser.new_page(), page_of(job))
+        tab = Tab(browser.new_page(), printed_address(job))
         tab.page.on("dialog", lambda dialog: dialog.accept())
         tab.page.goto(f"{printed_address(job)}#cluster")
         card = tab.page.locator(".card-workers")

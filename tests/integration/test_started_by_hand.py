@@ -76,7 +76,7 @@ def test_a_job_started_with_one_command_per_process_loses_no_step_as_workers_joi
     terminals.type("d", "worker")
     assert terminals.await_members(3, besides="w0.1")["wanted"] == 3
     use_the_pages(dashboard)
-    assert_the_guides_examples_work(dashboard)
+    assert_the_guides_examples_work(dashboard, terminals.folder)
     assert changes_of_the_alert() == ["firing"]
 
     terminals.type("e", "worker")
@@ -125,11 +125,13 @@ def add_change_and_remove_a_rule(tab):
     expect(rule).to_have_count(0)
 
 
-def assert_the_guides_examples_work(dashboard):
+def assert_the_guides_examples_work(dashboard, folder):
     [program] = re.findall(r"```python\n(.*?)```", GUIDE, re.S)
     program = program.replace("localhost:8080", urlsplit(dashboard.address).netloc)
+    [token_file] = folder.glob(".orch/*/dashboard.token")
+    program = program.replace(".orch/first/dashboard.token", str(token_file))
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=False)
-    assert re.fullmatch(r"newest loss: [\d.]+\nlowest loss: [\d.]+\nstep: \d+\n", done.stdout), done.stderr
+    assert re.fullmatch(r'lowest loss: [\d.]+\n\{"topic":"job",.*"step":\d+.*\n', done.stdout), done.stderr
     conditions = re.findall(r"^\| `(.+ > .+?)` \|", GUIDE, re.M)
     for number, condition in enumerate(conditions):
         dashboard.request("alerts/rules", {"name": f"Guide{number}", "expr": condition})

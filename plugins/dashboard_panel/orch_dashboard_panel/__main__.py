@@ -93,12 +93,8 @@ def _log_to(folder: Path) -> None:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("orch_dashboard_panel", description=__doc__)
     parser.add_argument("--job-folder", type=Path, required=True)
-    parser.add_argument(
-        "--host",
-        default="127.0.0.1",
-        help="address to listen on; if it is not on loopback, every request needs the page's token",
-    )
-    parser.add_argument("--url", default="", help="where a proxy shows the page to others, who need the token, too")
+    parser.add_argument("--host", default="127.0.0.1", help="address to listen on")
+    parser.add_argument("--url", default="", help="where a proxy shows the page to others")
     parser.add_argument(
         "--port", type=int, default=PORT, choices=range(65_536), metavar="PORT", help="or the next free one; 0: any"
     )
@@ -111,9 +107,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--receive-at", default="", metavar="ADDRESS", help="the address at which the job's other hosts reach this one"
     )
-    parser.add_argument(
-        "--stand-in", action="store_true", help="replace the dashboard of the submitting host; always ask for the token"
-    )
+    parser.add_argument("--stand-in", action="store_true", help="replace the dashboard of the submitting host")
     parser.add_argument("--all-jobs", action="store_true", help="prepare the Runs page for all jobs at once")
     parser.add_argument(
         "--announce-fd", type=int, help="where to write the addresses, one line of JSON; default: stdout"

@@ -1,24 +1,14 @@
-"""Access control for the dashboard's web server: one ASGI middleware for both HTTP and WebSockets.
+"""Access control for the dashboard's web server: one ASGI middleware in front of every route, for HTTP and WebSockets.
 
-* On loopback, any local user may read, query and send OTLP. Other requests with a method besides GET and HEAD need a
-  token.
-* On other addresses, and under any other host name, everything except ``/healthz`` needs a token. So a proxy needs no
-  special permission, and a site that points its name at this host (DNS rebinding) gets nothing. The same holds on a
-  worker's host, where the user has not chosen to run a dashboard, and on loopback if a public URL is configured.
+* Everything except ``/healthz`` needs one of the :mod:`~orch_dashboard_panel.tokens`, on loopback too. So a proxy needs
+  no special permission, and a site that points its name at this host (DNS rebinding) gets nothing.
+* A token is sent as ``Authorization: Bearer``, or as ``?token=`` in the URL. A browser exchanges that for a cookie.
 * Cross-site WebSockets and writes are rejected by their Origin header. A proxy may pass on the original host name in
   X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
-
-The token is either the job's token or :func:`page_token`. The job's token is never printed, because URLs leak into
-browser histories and proxy logs, and that token would allow running code. Either is sent as ``Authorization:
-Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The cookie holds a different keyed hash,
-because other servers on this host receive the cookie too.
-
-Those tokens show one job, without its workers' output. That output and the other jobs need the *owner's token*, which
-is random and is sent in the same ways. It is needed on loopback too, where a forwarder can make any visitor look local.
 """
 
-import hashlib
-import hmac
+import asyncio
+import html
 import ipaddress
 import re
 from collections.abc import Collection
@@ -26,130 +16,89 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-import orjson
 from starlette.datastructures import Headers
 from starlette.requests import cookie_parser
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from orch_dashboard_panel.receiver import kind_of, refusal
+from orch_dashboard_panel import local_peer
+from orch_dashboard_panel.receiver import HOW_TO_SEND, SIGNALS, kind_of, may_send, refusal
+from orch_dashboard_panel.tokens import COOKIE, FILE, Grant, Tokens
 
-COOKIE = "orch_dashboard"
 COOKIES_KEPT = 10  # of other jobs; a browser sends all of them, and servers refuse a long header
-IS_OWNER = "orch.is_owner"  # a key in the ASGI scope
+ACCESS = "orch.access"  # the key in the ASGI scope that has the visitor's `Access`
 OPEN_PATHS = frozenset({"/healthz"})
-PAGE_PATHS = frozenset({"/", "/ws", "/runs", "/runs/ws"})
+PAGE_PATHS = frozenset({"/", "/runs"})
+OTLP_PATHS = frozenset(f"/v1/{signal.name}" for signal in SIGNALS)
 SAFE_METHODS = frozenset({"GET", "HEAD"})
-OTLP_PREFIX = "/v1/"
-#: A POST to these paths only reads.
-QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range", "/api/v1/labels", "/api/v1/series"})
 POLICY_VIOLATION = 1008
-LOCAL_NAMES = frozenset({"localhost", "127.0.0.1", "::1"})
 DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 TOKEN_PROMPT: Final = Path(__file__).parent / "pages" / "asking.html"
+HOW_TO_ASK: Final = f"This dashboard needs the token in .orch/JOB/{FILE}, as the header Authorization: Bearer TOKEN."
+NOT_VALID: Final = "That token is not valid here. A printed token expires when its dashboard ends."
+NOT_THE_OWNER: Final = "That token works only for the job's owner, on the dashboard's host or through an SSH tunnel."
 
 
 class Guard:
-    """ASGI middleware that checks the Host, Origin and token of each request before passing it to the application."""
+    """ASGI middleware that passes a request to `app` only if it has one of `tokens`, and is not from another site.
 
-    def __init__(
-        self,
-        app: ASGIApp,
-        *,
-        token: str,
-        host: str,
-        names: frozenset[str] = frozenset(),
-        url: str = "",
-        is_private: bool = False,
-        owner_token: str = "",
-    ) -> None:
-        """Wrap `app` with access control.
+    `url` is the dashboard's public URL behind a proxy, or "" if none is configured.
+    """
 
-        Args:
-            app: The application to protect.
-            token: The job's token.
-            host: The address that the server listens on.
-            names: Additional host names to treat like localhost.
-            url: The dashboard's public URL behind a proxy, or "" if none is configured.
-            is_private: Whether to ask for a token on loopback, too.
-            owner_token: The token that also shows the logs and all jobs, or "" if there is none.
-        """
+    def __init__(self, app: ASGIApp, tokens: Tokens, url: str = "") -> None:
         self._app = app
-        self._cookie = cookie_name(token)
-        self._owner_tokens = [owner_token] if owner_token else []
-        self._cookie_values = {  # by token
-            **dict.fromkeys((token, page_token(token)), cookie_value(token)),
-            **{one: cookie_value(one) for one in self._owner_tokens},
-        }
-        self._is_open = is_loopback(host) and not url and not is_private
-        self._names = LOCAL_NAMES | names
+        self._tokens = tokens
         self._url = url
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] not in ("http", "websocket"):
-            await self._app(scope, receive, send)
-            return
-        answer = self._refusal(scope)
+        answer = None if scope["type"] == "lifespan" else await self._own_answer(scope)
         if answer is None:
-            is_owner = scope["path"] in PAGE_PATHS and self._has_any(Headers(scope=scope), self._owner_tokens)
-            await self._app({**scope, IS_OWNER: is_owner}, receive, send)
+            await self._app(scope, receive, send)
         elif scope["type"] == "websocket":
             await receive()
             await send({"type": "websocket.close", "code": POLICY_VIOLATION})  # before accept: HTTP 403
         else:
-            await _as_otlp_error(scope, answer)(scope, receive, send)
+            await answer(scope, receive, send)
 
-    def _refusal(self, scope: Scope) -> Response | None:
+    async def _own_answer(self, scope: Scope) -> Response | None:
+        """Return a refusal or a login's redirect, or None to let the request pass with its `ACCESS` in `scope`."""
         headers = Headers(scope=scope)
-        host = headers.get("host", "")
-        is_local = self._is_open and _name(host) in self._names
+        if self._is_cross_site(scope, headers):
+            return _error_response(scope, 403, "requests of other sites are refused")
+        if scope["path"] in OPEN_PATHS or (scope["path"] in OTLP_PATHS and may_send(headers, self._tokens)):
+            return None
+        in_url = _query(scope).get("token", [""])[0].strip()
+        token = in_url or _bearer(headers)
+        of_token = self._tokens.of_token(token)
+        of_cookie = self._tokens.of_cookie(_cookies(headers).get(self._tokens.cookie_name, ""))
+        for grant in (of_token, of_cookie):
+            if grant is None or not await _applies(grant, scope):
+                continue
+            if grant is of_token and in_url and _wants_page(scope):
+                return self._log_in(scope, headers, token)
+            scope[ACCESS] = grant.access
+            return None
+        return _ask_for_token(scope, NOT_THE_OWNER if of_token else NOT_VALID if token else "")
+
+    def _is_cross_site(self, scope: Scope, headers: Headers) -> bool:
         is_write = scope["type"] == "websocket" or scope["method"] not in SAFE_METHODS
         forwarded = map(str.strip, headers.get("x-forwarded-host", "").split(","))
-        if is_write and not _same_origin(headers.get("origin"), (host, urlsplit(self._url).netloc, *forwarded)):
-            return _error_response(403, "requests of other sites are refused")
-        if given := self._exchange_url_token(scope, headers):
-            return given
-        if scope["path"] in OPEN_PATHS or self._is_authorized(scope, headers, is_write=is_write, is_local=is_local):
-            return None
-        if _is_browser_navigation(scope, headers):
-            return HTMLResponse(TOKEN_PROMPT.read_text(), 401)
-        if self._is_open and not is_local:
-            return _error_response(
-                421, f"this server is not {host!r}: use http://localhost:PORT, or show the page's token"
-            )
-        return _error_response(401, "show the page's token (in dashboard.json) as Authorization: Bearer TOKEN")
+        hosts = headers.get("host", ""), urlsplit(self._url).netloc, *forwarded
+        return is_write and not _same_origin(headers.get("origin"), hosts)
 
-    def _is_authorized(self, scope: Scope, headers: Headers, *, is_write: bool, is_local: bool) -> bool:
-        reads = not is_write or scope["type"] == "websocket" or scope["path"].startswith(OTLP_PREFIX)
-        reads = reads or scope["path"] in QUERIES
-        if is_local and reads and not _has_url_token(scope):
-            return True
-        return self._has_any(headers, self._cookie_values)
-
-    def _has_any(self, headers: Headers, tokens: Collection[str]) -> bool:
-        bearer = headers.get("authorization", "").removeprefix("Bearer ")
-        cookie = _cookies(headers).get(self._cookie, "")
-        return _matches_any(bearer, tokens) or _matches_any(cookie, [self._cookie_values[token] for token in tokens])
-
-    def _exchange_url_token(self, scope: Scope, headers: Headers) -> Response | None:
-        """Log a browser in: return a redirect that sets the login cookie and removes `?token=...` from the URL.
-
-        Return None if the URL has no valid token.
-        """
-        query = _query(scope)
-        if not _has_url_token(scope) or not _matches_any(query["token"][0], self._cookie_values):
-            return None
-        rest = urlencode({key: values for key, values in query.items() if key != "token"}, doseq=True)
+    def _log_in(self, scope: Scope, headers: Headers, token: str) -> Response:
+        """Return a redirect that sets the cookie for `token`, and removes `?token=...` from the URL."""
+        rest = urlencode({key: values for key, values in _query(scope).items() if key != "token"}, doseq=True)
         path = "/" + scope["path"].lstrip("/")  # prevents an open redirect such as "//evil.example"
         answer = RedirectResponse(path + (f"?{rest}" if rest else ""), status_code=303)
         cookie_path = None if path == "/" else "/"  # None: default to the page's path, under any proxy prefix
-        others = [name for name in _cookies(headers) if name.startswith(f"{COOKIE}_") and name != self._cookie]
+        own = self._tokens.cookie_name
+        others = [name for name in _cookies(headers) if re.fullmatch(rf"{COOKIE}_[0-9a-f]+", name) and name != own]
         for name in others[:-COOKIES_KEPT]:  # browsers send the oldest first
-            if re.fullmatch(rf"{COOKIE}_[0-9a-f]+", name):
-                answer.set_cookie(name, max_age=0, path=cookie_path)
+            answer.set_cookie(name, max_age=0, path=cookie_path)
         answer.set_cookie(
-            self._cookie,
-            self._cookie_values[query["token"][0]],
+            own,
+            self._tokens.cookie_for(token),
             path=cookie_path,
             secure=headers.get("x-forwarded-proto") == "https",
             httponly=True,
@@ -167,34 +116,28 @@ def is_loopback(host: str) -> bool:
         return False
 
 
-def page_token(token: str) -> str:
-    """Derive a dashboard-only access token from the job's secret `token`, which cannot be recovered from the result."""
-    return _derived(token, "page")[:32]
+async def _applies(grant: Grant, scope: Scope) -> bool:
+    if not grant.needs_owner:
+        return True
+    return await asyncio.to_thread(local_peer.is_owner, tuple(scope["client"]), tuple(scope["server"]))
 
 
-def cookie_value(token: str) -> str:
-    return _derived(token, "cookie")
+def _ask_for_token(scope: Scope, reason: str) -> Response:
+    """Return a 401 response that explains how to get a token. `reason` says why the one that was sent is refused."""
+    if _is_browser_navigation(scope):
+        shown = f'<p role="alert"><b>{html.escape(reason)}</b></p>' if reason else ""
+        answer: Response = HTMLResponse(TOKEN_PROMPT.read_text("utf-8").replace("<!-- reason -->", shown), 401)
+    else:
+        remedy = HOW_TO_SEND if scope["path"] in OTLP_PATHS else HOW_TO_ASK
+        answer = _error_response(scope, 401, f"{reason} {remedy}".lstrip())
+    answer.headers["WWW-Authenticate"] = "Bearer"
+    return answer
 
 
-def cookie_name(token: str) -> str:
-    """Return a cookie name that is unique to the job, because browsers send a host's cookies to all of its ports."""
-    return f"{COOKIE}_{_derived(token, 'name')[:8]}"
-
-
-def _derived(token: str, what: str) -> str:
-    return hmac.new(token.encode(), f"orch dashboard {what}".encode(), hashlib.sha256).hexdigest()
-
-
-def _error_response(code: int, sentence: str) -> Response:
-    headers = {"WWW-Authenticate": "Bearer"} if code == 401 else None
-    return JSONResponse({"detail": sentence}, code, headers)
-
-
-def _as_otlp_error(scope: Scope, answer: Response) -> Response:
-    """Convert an error response on an OTLP path to the format that OTLP clients expect; leave others unchanged."""
-    if not scope["path"].startswith(OTLP_PREFIX) or answer.status_code < 400:
-        return answer
-    return refusal(answer.status_code, orjson.loads(answer.body)["detail"], kind_of(Headers(scope=scope)))
+def _error_response(scope: Scope, code: int, sentence: str) -> Response:
+    if scope["path"] in OTLP_PATHS:
+        return refusal(code, sentence, kind_of(Headers(scope=scope)))
+    return JSONResponse({"detail": sentence}, code)
 
 
 def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
@@ -207,20 +150,19 @@ def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:
     }
 
 
-def _is_browser_navigation(scope: Scope, headers: Headers) -> bool:
+def _is_browser_navigation(scope: Scope) -> bool:
     """Return True if the request is a browser navigation: a GET that accepts HTML."""
-    return scope["type"] == "http" and scope["method"] == "GET" and "text/html" in headers.get("accept", "")
+    return scope.get("method") == "GET" and "text/html" in Headers(scope=scope).get("accept", "")
 
 
-def _name(host: str) -> str:
-    try:
-        return urlsplit(f"//{host}").hostname or ""
-    except ValueError:
-        return ""
+def _wants_page(scope: Scope) -> bool:
+    """Return whether the client is a browser, or acts as one. Other programs may neither redirect nor keep cookies."""
+    return _is_browser_navigation(scope) or (scope.get("method") == "GET" and scope["path"] in PAGE_PATHS)
 
 
-def _has_url_token(scope: Scope) -> bool:
-    return scope["type"] == "http" and scope["method"] == "GET" and "token" in _query(scope)
+def _bearer(headers: Headers) -> str:
+    scheme, _, token = headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
 
 
 def _query(scope: Scope) -> dict[str, list[str]]:
@@ -234,8 +176,3 @@ def _cookies(headers: Headers) -> dict[str, str]:
     would drop all cookies if one of them is malformed.
     """
     return cookie_parser("; ".join(headers.getlist("cookie")))
-
-
-def _matches_any(given: str, wanted: Collection[str]) -> bool:
-    sent = given.encode("utf-8", "surrogateescape")
-    return any(hmac.compare_digest(sent, one.encode()) for one in wanted)

@@ -11,10 +11,10 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import links, port_range
 from orch_core.network.hosts import to_listen_on
-from orch_dashboard_panel.access_control import is_loopback, page_token
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.receiver import serve_grpc
+from orch_dashboard_panel.tokens import Tokens
 
 
 class OtlpPorts:
@@ -24,9 +24,10 @@ class OtlpPorts:
     Each is "" if that port is not open.
     """
 
-    def __init__(self, intake: OtlpIngester, job: Job) -> None:
+    def __init__(self, intake: OtlpIngester, job: Job, tokens: Tokens) -> None:
         self._intake = intake
         self._job = job
+        self._tokens = tokens
         self._opened: list[grpc.aio.Server] = []
         self.local_url = self.remote_url = ""
 
@@ -43,46 +44,38 @@ class OtlpPorts:
             ConfigurationError: No port can be opened.
         """
         job = self._job
-        tokens = () if is_loopback(host) and not job.stands_in else (page_token(job.token), job.token)
-        self.local_url = f"http://{joined(host, await self._open(host, local_url, tokens))}"
+        self.local_url = f"http://{joined(host, await self._open(host, local_url, self._tokens))}"
         if not job.host or job.is_over:
             return
-        port = await self._open(to_listen_on(job.host), remote_url, (), job.token, str(job.spec.get("ports") or ""))
+        port = await self._open(to_listen_on(job.host), remote_url, job.token, str(job.spec.get("ports") or ""))
         self.remote_url = f"https://{joined(job.host, port)}"
 
     async def close(self) -> None:
         for server in self._opened:
             await server.stop(grace=0.2)
 
-    async def _open(
-        self, host: str, previous_url: str, tokens: tuple[str, ...], tls_token: str = "", within: str = ""
-    ) -> int:
+    async def _open(self, host: str, previous_url: str, credentials: Tokens | str, within: str = "") -> int:
         """Start a telemetry receiver on the port of `previous_url`, or else on any free port, and return the port.
 
-        If `tokens` is not empty, senders must present one as a bearer token. If `tls_token` is set to the job's token,
-        senders must use TLS with a certificate of the job. `within` is the range to which the port is confined, or "".
+        For `credentials`, see `serve_grpc`. `within` is the range to which the port is confined, or "".
         """
         port = int(previous_url.rpartition(":")[2]) if previous_url else 0
         if port_range.confines(within, host) and port not in port_range.parse(within):
-            return await self._open_within(host, tokens, tls_token, within)
+            return await self._open_within(host, credentials, within)
         try:
             address = joined(host, port)
-            server, bound_port = await serve_grpc(
-                self._intake, address, tokens, tls_token=tls_token, host=self._job.host
-            )
+            server, bound_port = await serve_grpc(self._intake, address, credentials, host=self._job.host)
         except ConfigurationError:
             if not port:
                 raise
-            return await self._open(host, "", tokens, tls_token, within)
+            return await self._open(host, "", credentials, within)
         self._opened.append(server)
         return bound_port
 
-    async def _open_within(self, host: str, tokens: tuple[str, ...], tls_token: str, within: str) -> int:
+    async def _open_within(self, host: str, credentials: Tokens | str, within: str) -> int:
         """Start a telemetry receiver on a free port of the range `within`, which gRPC cannot choose by itself."""
         with links.reserve(joined(host, 0), within=within) as reserved:
             address = joined(host, reserved.getsockname()[1])
-            server, port = await serve_grpc(
-                self._intake, address, tokens, tls_token=tls_token, host=self._job.host, reserved=True
-            )
+            server, port = await serve_grpc(self._intake, address, credentials, host=self._job.host, reserved=True)
         self._opened.append(server)
         return port

@@ -1,8 +1,8 @@
 """The HTTP routes of the dashboard's web pages, which forward requests to a Panel server in a child process.
 
 Under `orch run` the child starts with the first visit, so a page that nobody opens costs nothing. Only requests that
-have passed the dashboard's access control are forwarded. This module also selects what a visitor sees: the job's owner
-gets all jobs and the workers' logs, and other visitors get only this job, without logs.
+have passed the dashboard's access control are forwarded. The Panel server has one application for each
+level of access, and the visitor's token selects it.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from websockets.exceptions import WebSocketException
 from websockets.typing import Subprotocol
 
 from orch_dashboard_panel import freed_memory, page_data
-from orch_dashboard_panel.access_control import IS_OWNER
+from orch_dashboard_panel.access_control import ACCESS
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PATH_HEADER, PagesProcess
 from orch_dashboard_panel.static_files import CompressedFiles
@@ -139,7 +139,7 @@ def _is_embedded_elsewhere(request: Request) -> bool:
 
 
 def _app(connection: HTTPConnection) -> str:
-    return "/all" if connection.scope.get(IS_OWNER) else "/job"
+    return f"/{connection.scope[ACCESS].name}"
 
 
 async def _to_server(viewer: WebSocket, server: ClientConnection) -> None:

@@ -63,12 +63,17 @@ class DashboardProcess(Dashboard):
             raise PluginError(f"the dashboard of job {self._job} has not started: {announcement['error']}")
         self.addresses = announcement
         self.note = str(announcement.get("note", ""))
-        if "--all-jobs" in self._options and (address := announcement.get("all_jobs")):
-            self.note = f"{self.note}\nall your jobs: {address}".lstrip()
-        return str(announcement.get("visit") or announcement["page"])
+        is_private = os.isatty(1) and os.isatty(2)  # a pipe may lead to a log, as with tee, srun or Docker
+        if "--all-jobs" in self._options:
+            hint = f'run this command in a terminal, or see "all_jobs" in {self._folder / "dashboard.json"}'
+            self.note = f"{self.note}\nall your jobs: {announcement['all_jobs'] if is_private else hint}".lstrip()
+        return str(announcement["visit" if is_private else "logged"] or announcement["page"])
 
     def receiver(self) -> str:
         return str(self.addresses.get("otlp_grpc", ""))
+
+    def receiver_headers(self) -> str:
+        return str(self.addresses.get("otlp_headers", ""))
 
     def receiver_for_hosts(self) -> str:
         return str(self.addresses.get("otlp_hosts", ""))

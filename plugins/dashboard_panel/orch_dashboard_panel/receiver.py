@@ -5,9 +5,8 @@ unauthorized request only causes an error response, which over HTTP is a `google
 not supported.
 """
 
-import hmac
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
@@ -25,9 +24,11 @@ from starlette.routing import Route
 
 from orch_core.network import calls
 from orch_dashboard_panel.otlp import OtlpIngester, Rejected
+from orch_dashboard_panel.tokens import FILE, SENDER_HEADER, Tokens, matches
 
 REQUEST_LIMIT = 16 * 1024 * 1024  # bytes after decompression
 PROTOBUF = "application/x-protobuf"
+HOW_TO_SEND = f"Set OTEL_EXPORTER_OTLP_HEADERS=authorization=Bearer%20TOKEN, with the token in .orch/JOB/{FILE}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,15 +87,20 @@ def ingest(intake: OtlpIngester, signal: Signal, body: bytes) -> bytes:
     return bytes(signal.response(partial_success=partial).SerializeToString())
 
 
+def may_send(headers: Mapping[str, Any], tokens: Tokens) -> bool:
+    """Return whether the headers of an HTTP or gRPC request have the sender's token or the API token."""
+    is_of_job = matches(headers.get(SENDER_HEADER, ""), tokens.sender)
+    return is_of_job or matches(headers.get("authorization", ""), f"Bearer {tokens.api}")
+
+
 # ---- gRPC
 
 
 async def serve_grpc(
     intake: OtlpIngester,
     address: str,
-    tokens: Sequence[str] = (),
+    credentials: Tokens | str,
     *,
-    tls_token: str = "",
     host: str = "",
     reserved: bool = False,
 ) -> tuple[grpc.aio.Server, int]:
@@ -103,11 +109,12 @@ async def serve_grpc(
     Args:
         intake: Stores the received data.
         address: The HOST:PORT to listen on.
-        tokens: If there are any, senders must present one as `authorization: Bearer`.
-        tls_token: The job's token. If it is set, senders must use TLS with a certificate of the job.
+        credentials: The dashboard's tokens, of which senders need one. Or the job's token: senders must then use TLS
+            with a certificate of the job.
         host: An additional host name or IP address for the server's TLS certificate.
         reserved: Whether the caller holds the port with a socket from `links.reserve`.
     """
+    tokens, tls_token = (None, credentials) if isinstance(credentials, str) else (credentials, "")
     services = [_service(intake, signal, tokens) for signal in SIGNALS]
     return await calls.serve(
         address,
@@ -119,10 +126,10 @@ async def serve_grpc(
     )
 
 
-def _service(intake: OtlpIngester, signal: Signal, tokens: Sequence[str]) -> Any:
+def _service(intake: OtlpIngester, signal: Signal, tokens: Tokens | None) -> Any:
     async def export(body: bytes, context: Any) -> bytes:
-        if tokens and not any(_has_token(dict(context.invocation_metadata()), token) for token in tokens):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the page's token as authorization: Bearer")
+        if tokens is not None and not may_send(dict(context.invocation_metadata()), tokens):
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, HOW_TO_SEND)
         try:
             return ingest(intake, signal, body)
         except Malformed as error:
@@ -130,10 +137,6 @@ def _service(intake: OtlpIngester, signal: Signal, tokens: Sequence[str]) -> Any
             raise
 
     return grpc.method_handlers_generic_handler(signal.service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
-
-
-def _has_token(metadata: Mapping[str, Any], token: str) -> bool:
-    return hmac.compare_digest(str(metadata.get("authorization", "")).encode(), f"Bearer {token}".encode())
 
 
 # ---- HTTP

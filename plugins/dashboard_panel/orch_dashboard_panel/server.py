@@ -9,7 +9,6 @@ import errno
 import fcntl
 import json
 import os
-import secrets
 import signal
 import socket
 import sys
@@ -28,7 +27,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_core.network import links
 from orch_dashboard_panel import backfill, lingering, process
-from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
+from orch_dashboard_panel.access_control import Guard, is_loopback
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
 from orch_dashboard_panel.dashboard_state import DashboardState
@@ -40,6 +39,7 @@ from orch_dashboard_panel.process import PORT
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
 from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 from orch_dashboard_panel.tasks import cancel_all, wait_for_any
+from orch_dashboard_panel.tokens import SENDER_HEADER, Tokens, api_token
 
 PORTS_TRIED = 100
 LOCK = "dashboard.lock"
@@ -88,10 +88,12 @@ class Addresses:
     note: str = ""  # a notice for the user, e.g. that the requested port was in use
     version: int = 1
     otlp_hosts: str = ""  # for the job's processes on other hosts; "": there are none
-    visit: str = ""  # the URL to open in a browser, with a token that permits actions
-    all_jobs: str = ""  # the URL of the Runs page with the owner's token
+    visit: str = ""  # the URL to open in a browser, with a token
+    all_jobs: str = ""  # the URL of the Runs page, with the token for all jobs
     ends_with: int = 0  # see `Settings`
-    token: str = ""  # the page's own, which actions need on loopback too
+    token: str = ""  # the API token
+    logged: str = ""  # replaces `visit` in output that others may read
+    otlp_headers: str = ""  # what the job's processes send to `otlp_grpc`, as in OTEL_EXPORTER_OTLP_HEADERS
 
     @property
     def port(self) -> int:
@@ -142,39 +144,40 @@ async def serve_board(
     keep serving browser tabs that are still open.
     """
     before = _addresses_in(board.job.folder) or Addresses()
+    tokens = _tokens(board.job.folder)
     listening, note = _listen(settings.host, settings.port)
     app = create_app(board)
     pages = PagesProxy(board, started)
-    owner_token = "" if settings.stands_in else secrets.token_hex(16)
     pages.add_to(app)
     priority = CpuPriority(own_session())
-    guarded = Guard(
-        priority.boost_on_requests(app),
-        token=board.job.token,
-        host=settings.host,
-        url=settings.url,
-        is_private=settings.stands_in,
-        owner_token=owner_token,
+    guarded = Guard(priority.boost_on_requests(app), tokens, settings.url)
+    config = uvicorn.Config(
+        ReverseProxyMiddleware(guarded, settings.url),
+        log_config=None,
+        access_log=False,
+        lifespan="off",
+        proxy_headers=False,  # the guard needs the client's real address, which X-Forwarded-For would replace
+        ws_max_size=MESSAGE_LIMIT,
+        timeout_graceful_shutdown=END_S,
     )
-    page = ReverseProxyMiddleware(guarded, settings.url)
-    web = _Web(uvicorn.Config(page, log_config=None, access_log=False, lifespan="off", ws_max_size=MESSAGE_LIMIT,
-                              timeout_graceful_shutdown=END_S), ended)  # fmt: skip
+    web = _Web(config, ended)
     tasks = [
         asyncio.create_task(board.run(), name="board"),
         asyncio.create_task(board.job.watch(), name="watch"),
         asyncio.create_task(backfill.run(board), name="backfill"),
     ]
-    otlp = OtlpPorts(board.intake, board.job)
+    otlp = OtlpPorts(board.intake, board.job, tokens)
     async with contextlib.AsyncExitStack() as serving, contextlib.AsyncExitStack() as recording:
-        serving.callback(listening.close)
+        for listener in listening:
+            serving.callback(listener.close)
         serving.callback(pages.close)
         recording.push_async_callback(board.close)
         recording.push_async_callback(cancel_all, tasks)
         recording.push_async_callback(otlp.close)
         allows_plaintext = settings.insecure or is_loopback(settings.host)
         await otlp.open(settings.host if allows_plaintext else "127.0.0.1", before.otlp_grpc, before.otlp_hosts)
-        running = asyncio.create_task(web.serve(sockets=[listening]), name="web")
-        addresses = _addresses(settings, listening.getsockname()[1], otlp, board.job.token, owner_token, note)
+        running = asyncio.create_task(web.serve(sockets=listening), name="web")
+        addresses = _addresses(settings, listening[0].getsockname()[1], otlp, tokens, note)
         board.sender.page = settings.url or addresses.page
         write_atomically(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)).encode(), mode=0o600)
         announce(addresses)
@@ -326,38 +329,59 @@ def _dashboard_lock(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _listen(host: str, port: int) -> tuple[socket.socket, str]:
+def _tokens(folder: Path) -> Tokens:
+    try:
+        return Tokens(api_token(folder))
+    except OSError as error:
+        raise ServeError(f"cannot keep the dashboard's token in {folder}: {error}") from error
+
+
+def _listen(host: str, port: int) -> tuple[list[socket.socket], str]:
     """Listen on `port` or the next free port.
 
-    Return the socket, and a notice if the port differs. Raises ServeError.
+    Return the sockets, and a notice if the port differs. Raises ServeError.
     """
-    for tried in range(port, min(port + PORTS_TRIED, 65_536)) if port else (0,):
+    for tried in range(port, min(port + PORTS_TRIED, 65_536)) if port else [0] * PORTS_TRIED:
         lingering.evict(tried)
         try:
-            listener = links.listen(host, tried)
+            listeners = _listeners(host, tried)
         except ConfigurationError as error:
             raise ServeError(str(error)) from error
         except OSError as error:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
                 raise ServeError(f"cannot listen on {host}: {error}") from error
             continue
-        return listener, f"port {port} is in use, so the page is on port {tried}" if tried != port else ""
+        return listeners, f"port {port} is in use, so the page is on port {tried}" if tried != port else ""
     raise ServeError(f"ports {port} to {port + PORTS_TRIED - 1} are all busy: choose another --port")
 
 
-def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner_token: str, note: str) -> Addresses:
-    """Return the dashboard's URLs and access tokens, together with `note`, a notice for the user.
+def _listeners(host: str, port: int) -> list[socket.socket]:
+    """Listen on `host`, and for 127.0.0.1 also on ::1 if this host has IPv6. Raises OSError or ConfigurationError.
 
-    `token` is the job's secret, from which a token for this job's pages is derived. `owner_token` also grants access to
-    logs and other jobs, so the main URL (`visit`) contains it only if the dashboard is not shared with other people.
+    Browsers try ::1 first for ``localhost``. Another user's server on that address would receive the printed token.
     """
+    first = links.listen(host, port)
+    if host != "127.0.0.1":
+        return [first]
+    try:
+        return [first, links.listen("::1", first.getsockname()[1])]
+    except (OSError, ConfigurationError) as error:
+        if not (isinstance(error, OSError) and error.errno == errno.EADDRINUSE):
+            return [first]
+        first.close()
+        raise
+
+
+def _addresses(settings: Settings, port: int, otlp: OtlpPorts, tokens: Tokens, note: str) -> Addresses:
+    """Return the dashboard's URLs and access tokens, together with `note`, a notice for the user."""
     host = settings.host
     page = f"http://{joined('localhost' if host == '127.0.0.1' else host, port)}/"
-    visit = f"{page}?token={owner_token}"
+    visit = f"{page}?token={tokens.terminal}"
+    logged = f"{page}?token={tokens.logged}"
     notes = [note]
-    if settings.url or settings.stands_in or not is_loopback(host):
+    if settings.url or not is_loopback(host):  # shared: visitors come from other hosts, or through a proxy
         named = f"http://{joined(socket.gethostname(), port)}/" if host in ANY_ADDRESS else page
-        visit = f"{settings.url or named}?token={page_token(token)}"
+        visit = logged = f"{settings.url or named}?token={tokens.guest}"
     if not (settings.url or settings.insecure or is_loopback(host)):
         notes.append(NOT_ENCRYPTED)
     return Addresses(
@@ -368,7 +392,9 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, owner
         "; ".join(filter(None, notes)),
         otlp_hosts=otlp.remote_url,
         visit=visit,
-        all_jobs=urljoin(visit, f"runs?token={owner_token}") if owner_token else "",
-        token=page_token(token),
+        all_jobs=urljoin(visit, f"runs?token={tokens.all_jobs}"),
+        token=tokens.api,
+        logged=logged,
+        otlp_headers=f"{SENDER_HEADER}={tokens.sender}",
         ends_with=settings.ends_with,
     )

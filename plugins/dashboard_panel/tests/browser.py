@@ -52,6 +52,12 @@ def chromium(*flags: str) -> Iterator[Browser]:
             browser.close()
 
 
+def route(link: str, path: str) -> str:
+    """Return the URL of `path`, which may have a query, with the token of the printed address `link`."""
+    address, _, token = link.partition("?")
+    return f"{address}{path}{'&' if '?' in path else '?'}{token}"
+
+
 class Tab:
     """A browser tab on the dashboard, which collects page errors and unexpected requests in `faults`."""
 

@@ -253,7 +253,7 @@ async def _serve(root: Path, port: int, workers: int, history_s: float) -> None:
     end_with_signals(ended)
     set_when_stdin_closes(ended)
     settings = Settings(job.folder, port=port)
-    await serve_board(job.board, settings, lambda addresses: print(addresses.page, flush=True), ended)
+    await serve_board(job.board, settings, lambda addresses: print(addresses.visit, flush=True), ended)
 
 
 def main() -> None:

@@ -55,7 +55,7 @@ def overview(folder: Path, target: Path) -> None:
         time.sleep(TRAINING_S)
         job.kill_worker("w1.1")
         time.sleep(TRAINING_S)
-        take(json.loads((job.home / job.name / "dashboard.json").read_text())["page"], target, "overview")
+        take(json.loads((job.home / job.name / "dashboard.json").read_text())["visit"], target, "overview")
 
 
 def simulated(_: Path, target: Path) -> None:

@@ -503,7 +503,7 @@ async def _serve(root: Path, port: int, url: str, workers: int, *, with_devices:
     await serve_board(
         board,
         Settings(job.folder, port=port, url=url),
-        lambda addresses: print(addresses.visit if url else addresses.page, flush=True),
+        lambda addresses: print(addresses.visit, flush=True),
         ended,
     )
 
@@ -514,8 +514,9 @@ def main() -> None:
     parser.add_argument("--url", default="", help="where a proxy shows it")
     parser.add_argument("--workers", type=int, default=WORKERS, help="four and more")
     parser.add_argument("--accelerators", action="store_true", help="one per worker")
+    parser.add_argument("--within", help="where to create the temporary folder of the job")
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as root:
+    with tempfile.TemporaryDirectory(dir=given.within) as root:
         asyncio.run(_serve(Path(root), given.port, given.url, given.workers, with_devices=given.accelerators))
 
 

@@ -1,4 +1,4 @@
-"""In-process tests of the REST API, the WebSocket stream and access control, without sockets."""
+"""In-process tests of the REST API and the WebSocket stream, without sockets."""
 
 import asyncio
 import json
@@ -10,12 +10,10 @@ from typing import Any
 import httpx2
 import numpy as np
 import pytest
-from google.rpc.status_pb2 import Status
 from starlette.testclient import TestClient
-from starlette.websockets import WebSocketDisconnect
 
 from orch_dashboard_panel import metric_spelling_hints
-from orch_dashboard_panel.access_control import COOKIE, Guard, cookie_name, cookie_value, page_token
+from orch_dashboard_panel.access_control import Guard
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.insights import Insight
@@ -24,6 +22,7 @@ from orch_dashboard_panel.live_feed import QUEUE_LIMIT, TOPICS_LIMIT, VIEWERS_LI
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.rules import read
 from orch_dashboard_panel.store import Event, Phase, Span
+from orch_dashboard_panel.tokens import Tokens
 
 pytestmark = pytest.mark.slow
 
@@ -71,8 +70,8 @@ def fill(board: DashboardState) -> None:
 
 @pytest.fixture
 def ask(board: DashboardState) -> Iterator[Callable[..., httpx2.Response]]:
-    app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
-    with TestClient(app, base_url="http://localhost:8080", follow_redirects=False) as client:
+    app = Guard(create_app(board), Tokens(TOKEN))
+    with TestClient(app, base_url="http://localhost:8080", headers=BEARER, follow_redirects=False) as client:
         yield client.request
 
 
@@ -171,15 +170,6 @@ def test_what_is_wrong_with_a_query_is_said_as_prometheus_says_it(
         said = answer.json()
         assert (answer.status_code, said["status"], said["errorType"]) == (code, "error", kind)
         assert said["error"]
-
-
-def test_who_sends_telemetry_and_may_not_is_told_so_in_its_own_words(board: DashboardState) -> None:
-    """OTLP, "Failures": the body "MUST be a Protobuf-encoded Status message"."""
-    app = Guard(create_app(board), token=TOKEN, host="10.0.0.1", names=frozenset({"localhost"}))
-    with TestClient(app, base_url="http://localhost:8080") as client:
-        answer = client.post("/v1/traces", content=b"", headers={"content-type": "application/x-protobuf"})
-    assert (answer.status_code, answer.headers["content-type"]) == (401, "application/x-protobuf")
-    assert "the page's token" in Status.FromString(answer.content).message
 
 
 @pytest.mark.parametrize(
@@ -313,14 +303,13 @@ def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: Dash
     board.alerts.evaluate(NOW)
     found = ask("GET", "/api/v1/alerts").json()["alerts"][0]
     path = f"/api/v1/alerts/{found['id']}/acknowledge"
-    assert ask("POST", path, json={"who": "me"}).status_code == 401
-    assert ask("POST", path, json={"who": "me"}, headers=BEARER).json()["acknowledged_by"] == "me"
-    assert ask("POST", f"/api/v1/alerts/{'0' * 12}/acknowledge", json={}, headers=BEARER).status_code == 404
+    assert ask("POST", path, json={"who": "me"}).json()["acknowledged_by"] == "me"
+    assert ask("POST", f"/api/v1/alerts/{'0' * 12}/acknowledge", json={}).status_code == 404
     board._insights = [Insight("waiting", "job", "info", "t", "e", "g", "a")]
     assert [row["id"] for row in ask("GET", "/api/v1/insights").json()["insights"]] == ["waiting:job"]
-    assert ask("POST", "/api/v1/insights/waiting:job/dismiss", headers=BEARER).status_code == 200
+    assert ask("POST", "/api/v1/insights/waiting:job/dismiss").status_code == 200
     assert ask("GET", "/api/v1/insights").json()["insights"] == []
-    assert ask("POST", "/api/v1/insights/other:job/dismiss", headers=BEARER).status_code == 404
+    assert ask("POST", "/api/v1/insights/other:job/dismiss").status_code == 404
 
 
 # ---- who may do what
@@ -328,16 +317,13 @@ def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: Dash
 
 def test_actions_take_the_token_even_on_loopback(ask: Ask, board: DashboardState) -> None:
     body = {"matchers": ['alertname="Straggler"'], "duration_s": 60}
-    assert ask("POST", "/api/v1/silences", json=body).status_code == 401
-    assert ask("POST", "/api/v1/silences", json=body, headers={"authorization": "Bearer wrong"}).status_code == 401
-    made = ask("POST", "/api/v1/silences", json=body, headers=BEARER)
+    made = ask("POST", "/api/v1/silences", json=body)
     assert made.status_code == 201
     assert ask("GET", "/api/v1/silences").json()["silences"] == [made.json()]
     assert [json.loads(kept)["id"] for kept in board.history.load_records("silence")] == [made.json()["id"]]
     ended = f"/api/v1/silences/{made.json()['id']}"
-    assert ask("DELETE", ended).status_code == 401
-    assert ask("DELETE", ended, headers=BEARER).status_code == 200
-    assert ask("DELETE", ended, headers=BEARER).status_code == 404
+    assert ask("DELETE", ended).status_code == 200
+    assert ask("DELETE", ended).status_code == 404
 
 
 def test_orders_are_the_command_lines(ask: Ask, board: DashboardState, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,101 +336,25 @@ def test_orders_are_the_command_lines(ask: Ask, board: DashboardState, monkeypat
         return "w1.1 leaves"
 
     monkeypatch.setattr(board.job, "run_command", order)
-    assert (
-        ask("POST", "/api/v1/workers/w1/drain", json={"replace": True}, headers=BEARER).json()["said"] == "w1.1 leaves"
-    )
-    refused = ask("POST", "/api/v1/scale", json={"workers": 99}, headers=BEARER)
+    assert ask("POST", "/api/v1/workers/w1/drain", json={"replace": True}).json()["said"] == "w1.1 leaves"
+    refused = ask("POST", "/api/v1/scale", json={"workers": 99})
     assert (refused.status_code, refused.json()["detail"]) == (409, "scale to at most 12 workers, not to 99")
-    assert ask("POST", "/api/v1/workers/--all/drain", json={}, headers=BEARER).status_code == 422
+    assert ask("POST", "/api/v1/workers/--all/drain", json={}).status_code == 422
     assert given == [("drain", "w1", "--replace"), ("scale", "99")]
 
 
 def test_a_rule_file_is_checked(ask: Ask) -> None:
-    bad = ask("POST", "/api/v1/alerts/rules/check", json={"text": "groups: 3"}, headers=BEARER)
+    bad = ask("POST", "/api/v1/alerts/rules/check", json={"text": "groups: 3"})
     assert (bad.status_code, bad.json()["detail"]) == (400, "the file: groups should be a list, not 3")
-    assert ask("POST", "/api/v1/alerts/rules/check", json={"text": ""}, headers=BEARER).json()["rules"] == 0
-
-
-def test_other_sites_and_other_names_are_refused(ask: Ask) -> None:
-    evil = {"origin": "http://evil.example", **BEARER}
-    body = {"matchers": ["a=b"]}
-    assert ask("POST", "/api/v1/silences", json=body, headers=evil).status_code == 403
-    own = {"origin": "http://localhost:8080", **BEARER}
-    assert ask("POST", "/api/v1/silences", json=body, headers=own).status_code == 201
-    assert ask("POST", "/v1/metrics", content=b"", headers={"origin": "http://evil.example"}).status_code == 403
-    assert ask("GET", "/api/v1/job", headers={"host": "rebound.example:8080"}).status_code == 421
-
-
-def test_under_another_name_a_token_is_enough(ask: Ask) -> None:
-    """A proxy may forward the original host name in Host or in X-Forwarded-Host."""
-    passed_on = {"host": "cluster.example", **BEARER}
-    assert ask("GET", "/api/v1/job", headers=passed_on).status_code == 200
-    body, silences = {"matchers": ["a=b"]}, "/api/v1/silences"
-    origin = {"origin": "https://cluster.example"}
-    assert ask("POST", silences, json=body, headers=BEARER | origin).status_code == 403
-    for told in ({"host": "cluster.example:443"}, {"x-forwarded-host": "cluster.example"}):
-        assert ask("POST", silences, json=body, headers=BEARER | origin | told).status_code == 201
-        assert ask("POST", silences, json=body, headers=origin | told).status_code in (401, 421)
-
-
-def test_a_person_without_a_token_is_asked_for_it(ask: Ask) -> None:
-    asked = ask("GET", "/", headers={"host": "cluster.example", "accept": "text/html"})
-    assert (asked.status_code, 'name="token"' in asked.text) == (401, True)
-
-
-def test_the_pages_token_opens_it_and_is_not_the_jobs(ask: Ask) -> None:
-    token = page_token(TOKEN)
-    assert ask("GET", "/api/v1/job", headers={"host": "c.example", "authorization": f"Bearer {token}"}).is_success
-    assert ask("GET", f"/?token={token}").headers["location"] == "/"
-    assert "path" not in ask("GET", f"/?token={token}").headers["set-cookie"].lower(), "a proxy may have a prefix"
-
-
-def test_off_loopback_everything_takes_the_token(board: DashboardState) -> None:
-    app = Guard(create_app(board), token=TOKEN, host="10.0.0.5")
-    with TestClient(app, base_url="http://10.0.0.5:8080", follow_redirects=False) as client:
-        assert client.get("/healthz").text == "ok\n"
-        for path in ("/api/v1/job", "/metrics", "/api/openapi.json"):
-            assert client.get(path).status_code == 401
-        assert client.post("/v1/metrics", content=b"").status_code == 401
-        assert client.get("/api/v1/job", headers=BEARER).status_code == 200
-        with pytest.raises(WebSocketDisconnect), client.websocket_connect("/api/v1/stream"):
-            pass
-        with client.websocket_connect("/api/v1/stream?topics=job", headers=BEARER):
-            pass
-
-
-def test_a_token_in_the_address_becomes_a_cookie_that_is_not_the_token(ask: Ask) -> None:
-    answer = ask("GET", f"/api/v1/job?token={TOKEN}&a=b")
-    assert (answer.status_code, answer.headers["location"]) == (303, "/api/v1/job?a=b")
-    cookie = answer.headers["set-cookie"]
-    assert "HttpOnly" in cookie
-    assert "samesite=lax" in cookie.lower()
-    assert TOKEN not in cookie
-    body = {"matchers": ["a=b"]}
-    assert ask("POST", "/api/v1/silences", json=body).status_code == 201, "the client has kept the cookie"
-    assert cookie_value(TOKEN) in cookie
-    assert COOKIE in cookie
-    elsewhere = ask("GET", f"http://localhost:8080//evil.example?token={TOKEN}")
-    assert elsewhere.headers["location"] == "/evil.example", "never to another site"
-
-
-@pytest.mark.parametrize("other", ['state={"seen":true}', "day=Thu Dec 31", "a/b=1"])
-def test_another_programs_cookie_locks_nobody_out(ask: Ask, other: str) -> None:
-    for own, code in ((cookie_value(TOKEN), 201), ("wrong", 401)):
-        headers = {"cookie": f"{other}; {cookie_name(TOKEN)}={own}"}
-        assert ask("POST", "/api/v1/silences", json={"matchers": ["a=b"]}, headers=headers).status_code == code
-
-
-def test_a_wrong_token_in_the_address_is_refused(ask: Ask) -> None:
-    assert ask("GET", "/api/v1/job?token=wrong").status_code == 401
+    assert ask("POST", "/api/v1/alerts/rules/check", json={"text": ""}).json()["rules"] == 0
 
 
 # ---- the stream
 
 
 def test_a_viewer_gets_what_it_subscribes_to(board: DashboardState) -> None:
-    app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
-    with TestClient(app, base_url="http://localhost:8080") as client:
+    app = Guard(create_app(board), Tokens(TOKEN))
+    with TestClient(app, base_url="http://localhost:8080", headers=BEARER) as client:
         with client.websocket_connect(f"{STREAM}?topics=events") as socket:
             board_event = Event(NOW, "joined", "w2 is here")
             socket.send_text("nonsense")
@@ -468,16 +378,6 @@ def test_a_viewer_gets_what_it_subscribes_to(board: DashboardState) -> None:
             assert frames["metric:orch.train.load"][0]["values"][-1] == 1.0
         client.portal.call(lambda: None)
     assert len(board.feed) == 0
-
-
-def test_a_stream_of_another_site_is_refused(board: DashboardState) -> None:
-    app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
-    with TestClient(app, base_url="http://localhost:8080") as client:
-        with pytest.raises(WebSocketDisconnect):
-            with client.websocket_connect(STREAM, headers={"origin": "http://evil.example"}):
-                pass
-        with client.websocket_connect(STREAM, headers={"origin": "http://localhost:8080"}):
-            pass
 
 
 def test_a_slow_viewer_loses_frames_and_is_told(run: Callable[..., Any]) -> None:

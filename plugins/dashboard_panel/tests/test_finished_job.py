@@ -11,7 +11,7 @@ import pytest
 from playwright.sync_api import expect
 from websockets.sync.client import connect
 
-from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium
+from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium, route
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.polling import hang_limit
@@ -30,12 +30,14 @@ def ended_s() -> float:
 def page(ended_s: float, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     folder = past(tmp_path_factory.mktemp("past"), ended_s - LASTED_S)
     dashboard = DashboardProcess(JobName("demo"), folder, 0)
-    yield dashboard.start().partition("?")[0]
+    yield dashboard.start()
     dashboard.close()
 
 
 def get(page: str, path: str, **params: Any) -> Any:
-    with urllib.request.urlopen(f"{page}api/v1/{path}?{urllib.parse.urlencode(params)}", timeout=WAIT_S) as answer:
+    with urllib.request.urlopen(
+        route(page, f"api/v1/{path}?{urllib.parse.urlencode(params)}"), timeout=WAIT_S
+    ) as answer:
         return json.loads(answer.read())
 
 
@@ -52,7 +54,7 @@ def test_rest_answers_for_the_end_of_the_job(page: str, ended_s: float) -> None:
 
 
 def test_alerts_and_insights_are_those_of_the_end(page: str, ended_s: float) -> None:
-    address = page.replace("http", "ws") + "api/v1/stream?topics=insights,reach,metric:orch.train.loss"
+    address = route(page.replace("http", "ws"), "api/v1/stream?topics=insights,reach,metric:orch.train.loss")
     with connect(address) as viewer:  # the insights are computed by a tick of the board
         frames: dict[str, Any] = {}
         end_s = time.monotonic() + WAIT_S

@@ -7,13 +7,14 @@ import pytest
 from starlette.testclient import TestClient
 
 from orch_dashboard_panel import logged_metrics, page_rules
-from orch_dashboard_panel.access_control import COOKIE, COOKIES_KEPT, Guard, page_token
+from orch_dashboard_panel.access_control import COOKIES_KEPT, Guard
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.rule_book import RuleBook
 from orch_dashboard_panel.rule_preview import preview
 from orch_dashboard_panel.rules import read
+from orch_dashboard_panel.tokens import COOKIE, Tokens
 
 NOW = 1_800_000_000.0
 TOKEN = "0123456789abcdef"
@@ -44,12 +45,12 @@ def board(tmp_path):
 
 @pytest.fixture
 def api(board):
-    app = Guard(create_app(board), token=TOKEN, host="127.0.0.1")
-    with TestClient(app, base_url="http://localhost:8080/api/v1/", follow_redirects=False) as client:
+    app = Guard(create_app(board), Tokens(TOKEN))
+    with TestClient(app, base_url="http://localhost:8080/api/v1/", headers=BEARER, follow_redirects=False) as client:
         yield client
 
 
-def add_rule(api, name="High", expr="loss > 5", headers=BEARER):
+def add_rule(api, name="High", expr="loss > 5", headers=None):
     return api.post("alerts/rules", json={"name": name, "expr": expr}, headers=headers)
 
 
@@ -97,14 +98,15 @@ def test_an_added_rule_is_changed_stored_and_removed_without_touching_the_users_
     restarted = RuleBook(tmp_path / "mine.yaml", tmp_path / page_rules.FILE)
     restarted.poll()
     assert {"High", "Written"} <= {rule.name for rule in restarted.rules.rules}
-    assert api.delete("alerts/rules/High", headers=BEARER).status_code == 200
-    assert api.delete("alerts/rules/Written", headers=BEARER).status_code == 404
+    assert api.delete("alerts/rules/High").status_code == 200
+    assert api.delete("alerts/rules/Written").status_code == 404
     assert {"High", "Written"} & {*rules(api)} == {"Written"}
     assert (tmp_path / "mine.yaml").read_text() == WRITTEN
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"name": "Written"}, {"name": "a/b"}, {"name": " "}, {"expr": "loss >"}, {"headers": {}}]
+    "wrong",
+    [{"name": "Written"}, {"name": "a/b"}, {"name": " "}, {"expr": "loss >"}, {"headers": {"authorization": ""}}],
 )
 def test_a_refused_rule_changes_nothing(api, wrong):
     before = rules(api)
@@ -115,11 +117,11 @@ def test_a_refused_rule_changes_nothing(api, wrong):
 def test_a_rule_with_spaces_in_its_name_fires_is_silenced_and_is_removed(api, board):
     assert add_rule(api, name=" Loss too  high").status_code == 200
     board.alerts.evaluate(NOW)
-    api.post("silences", json={"matchers": ['alertname="Loss too high"']}, headers=BEARER)
+    api.post("silences", json={"matchers": ['alertname="Loss too high"']})
     [alert] = api.get("alerts").json()["alerts"]
     assert (alert["name"], alert["muted_by"].split()[0]) == ("Loss too high", "silence")
     assert "Loss too high" in {rule.name for rule in read(board.rulebook.text, "the copy").rules}
-    assert api.delete("alerts/rules/Loss%20too%20high", headers=BEARER).status_code == 200
+    assert api.delete("alerts/rules/Loss%20too%20high").status_code == 200
     assert "Loss too high" not in rules(api)
 
 
@@ -203,6 +205,6 @@ def test_the_requests_of_grafanas_metric_picker_are_answered(api):
 def test_signing_in_expires_only_the_oldest_cookies_of_other_jobs(api):
     names = [f"{COOKIE}_{number:08x}" for number in range(COOKIES_KEPT + 2)]
     cookies = "; ".join(f"{name}=1" for name in ["jupyter", *names])
-    answer = api.get(f"http://localhost:8080/?token={page_token(TOKEN)}", headers={"cookie": cookies})
+    answer = api.get(f"http://localhost:8080/?token={TOKEN}", headers={"cookie": cookies})
     expired = [line.partition("=")[0] for line in answer.headers.get_list("set-cookie") if "Max-Age=0" in line]
     assert expired == names[:2]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from browser import CHROMIUM, MISSING, Tab, chromium
+from browser import CHROMIUM, MISSING, Tab, chromium, route
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_demo.command import load, play
@@ -35,7 +35,7 @@ def test_in_the_morning_the_page_says_what_to_type_and_that_goes_on(
             expect(tab.page.locator("#said")).to_have_text("Copied.")
             assert tab.page.evaluate("navigator.clipboard.readText()") == typed
             tab.close()
-        with urllib.request.urlopen(f"{tab.address}api/v1/steps") as answer:
+        with urllib.request.urlopen(route(page, "api/v1/steps")) as answer:
             *_, last = answer.read().decode().splitlines()
     finally:
         dashboard.close()

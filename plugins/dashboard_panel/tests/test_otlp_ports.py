@@ -11,12 +11,12 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 
-from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import OtlpIngester
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.receiver import SIGNALS
 from orch_dashboard_panel.store import Store
+from orch_dashboard_panel.tokens import SENDER_HEADER, Tokens
 from orch_runtime.cluster.dashboard_telemetry import variables
 
 Run = Callable[..., Any]
@@ -25,6 +25,7 @@ HOST = "0.0.0.0"  # reaches this host but is not loopback, so connections are en
 EXPORT = f"/{SIGNALS[0].service}/Export"
 METRICS_PREFIX = "OTEL_EXPORTER_OTLP_METRICS_"
 TIMEOUT_S = 20.0
+TOKENS = Tokens("for-programs")
 
 
 def job(folder: Path, **facts: Any) -> Job:
@@ -55,7 +56,7 @@ def send(address: str, credentials: grpc.ChannelCredentials | None, metadata: An
 @pytest.mark.parametrize("facts", [{}, {"insecure": True}, {"coordinators": [{"id": "c0", "address": "127.0.0.1:1"}]}])
 def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: Path, facts: dict[str, Any]) -> None:
     async def main() -> None:
-        first = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts))
+        first = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts), TOKENS)
         await first.open("127.0.0.1", "", "")
         environment = variables(first.remote_url, tmp_path, TOKEN, {})
         authority, key, certificate = certificates(environment)
@@ -65,10 +66,9 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
         assert await asyncio.to_thread(send, first.remote_url, member) is grpc.StatusCode.OK
         relayed = first.remote_url.replace(HOST, "127.0.0.1")
         assert await asyncio.to_thread(send, relayed, member) is grpc.StatusCode.OK
-        assert await asyncio.to_thread(send, first.local_url, None) is grpc.StatusCode.OK
         await first.close()
 
-        second = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts))
+        second = OtlpPorts(OtlpIngester(Store()), job(tmp_path, on="ssh:h1", **facts), TOKENS)
         await second.open("127.0.0.1", first.local_url, first.remote_url)
         assert (second.local_url, second.remote_url) == (first.local_url, first.remote_url), "agents still send there"
         await second.close()
@@ -76,13 +76,14 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
     run(main())
 
 
-def test_other_programs_need_the_page_token_or_the_job_token(run: Run, tmp_path: Path) -> None:
+@pytest.mark.parametrize("host", ["127.0.0.1", HOST])
+def test_local_senders_need_the_senders_token_or_the_api_token(run: Run, tmp_path: Path, host: str) -> None:
     async def main() -> None:
-        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path))
-        await ports.open(HOST, "", "")
-        assert await asyncio.to_thread(send, ports.local_url, None) is grpc.StatusCode.UNAUTHENTICATED
-        for token in (page_token(TOKEN), TOKEN):
-            metadata = [("authorization", f"Bearer {token}")]
+        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path), TOKENS)
+        await ports.open(host, "", "")
+        for metadata in ([], [(SENDER_HEADER, "")], [("authorization", f"Bearer {TOKENS.logged}")]):
+            assert await asyncio.to_thread(send, ports.local_url, None, metadata) is grpc.StatusCode.UNAUTHENTICATED
+        for metadata in ([(SENDER_HEADER, TOKENS.sender)], [("authorization", f"Bearer {TOKENS.api}")]):
             assert await asyncio.to_thread(send, ports.local_url, None, metadata) is grpc.StatusCode.OK
         await ports.close()
 
@@ -99,7 +100,7 @@ def test_a_plugin_without_tls_gets_the_token_with_a_warning(tmp_path: Path, caps
 @pytest.mark.parametrize("facts", [{}, {"on": ""}])
 def test_a_local_job_has_one_port(run: Run, tmp_path: Path, facts: dict[str, str]) -> None:
     async def main() -> None:
-        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path, **facts))
+        ports = OtlpPorts(OtlpIngester(Store()), job(tmp_path, **facts), TOKENS)
         await ports.open("127.0.0.1", "", "")
         assert ports.remote_url == ""
         await ports.close()

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, Dialog, Route, expect
 
-from browser import CHARTS, CHROMIUM, MISSING, NEWEST_X, WAIT_MS, Tab, chromium
+from browser import CHARTS, CHROMIUM, MISSING, NEWEST_X, WAIT_MS, Tab, chromium, route
 from orch_testing.polling import wait_until
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
@@ -67,7 +67,7 @@ def open_page(browser: Browser, address: str) -> Iterator[Callable[..., Tab]]:
 
 
 def get_json(address: str, path: str) -> Any:
-    with urllib.request.urlopen(f"{address}api/v1/{path}", timeout=10) as answer:
+    with urllib.request.urlopen(route(address, f"api/v1/{path}"), timeout=10) as answer:
         return json.loads(answer.read())
 
 
@@ -88,8 +88,6 @@ def test_a_rule_with_spaces_is_refused_at_its_form_then_added_changed_and_remove
 ) -> None:
     tab = open_page()
     page = tab.page
-    page.goto(f"{tab.address}?token=synthetic")
-    tab.open()
     tab.show("alerts")
     answer = page.locator(".card-rule_editor").get_by_role("status")
     condition = page.get_by_placeholder("loss > 5")
@@ -208,17 +206,20 @@ def test_alerts_fire_and_are_resolved_and_insights_say_what_to_do(open_page: Cal
 
 @needs_chromium
 @pytest.mark.thorough
-def test_an_action_without_the_token_is_explained(open_page: Callable[..., Tab]) -> None:
+def test_an_action_with_an_expired_token_is_explained(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
+    tab.show("cluster")  # loads its scripts
+    tab.show("overview")
+    tab.page.context.clear_cookies()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
-    expect(tab.page.locator("#said")).to_contain_text("the page's token")
+    expect(tab.page.locator("#said")).to_contain_text("token has expired")
     tab.show("cluster")
     tab.page.on("dialog", lambda dialog: dialog.accept())
     for button in ("Remove", "Replace", "Scale"):  # which are Panel's widgets
         with tab.page.expect_console_message(lambda message: "401" in message.text):
             tab.page.get_by_role("button", name=button).click()
     tab.faults[:] = [fault for fault in tab.faults if "status of 401" not in fault]  # the browser logs each one
-    tab.page.goto(f"{tab.address}?token=synthetic")
+    tab.open()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Acknowledge").click()
     expect(tab.page.locator("#page-overview .alert", has_text="acknowledged by the dashboard")).to_have_count(1)
     tab.show("alerts")
@@ -292,7 +293,7 @@ def test_any_query_is_shown_and_exported_and_a_bad_one_is_a_sentence(
     expect(tab.page.locator(".card-explore h2 small")).to_have_text("1 series")
     tab.is_drawn("explore")
     with urllib.request.urlopen(
-        address + tab.page.get_by_role("link", name="CSV", exact=True).get_attribute("href"), timeout=10
+        route(address, tab.page.get_by_role("link", name="CSV", exact=True).get_attribute("href")), timeout=10
     ) as answer:
         assert b"orch.train.samples" in answer.read()
     tab.query("sum(")
@@ -332,8 +333,8 @@ def test_the_pages_follow_the_systems_theme_and_the_browsers_time_zone(browser: 
 @needs_chromium
 def test_the_api_page_lists_every_route(browser: Browser, address: str) -> None:
     tab = Tab(page := browser.new_page(), address)
-    page.goto(f"{address}api/docs")
-    paths = page.request.get(f"{address}api/openapi.json").json()["paths"]
+    page.goto(route(address, "api/docs"))
+    paths = page.request.get(f"{tab.address}api/openapi.json").json()["paths"]
     assert {*page.locator("summary code").all_inner_texts()} == {*paths}
     page.get_by_text("/api/v1/scale").click()
     expect(page.locator("details[open] td")).to_have_text(["workers", "body", "integer", "required", ""])
@@ -341,12 +342,12 @@ def test_the_api_page_lists_every_route(browser: Browser, address: str) -> None:
 
 
 def test_the_page_names_no_other_server(address: str) -> None:
-    with urllib.request.urlopen(address, timeout=60) as answer:
+    with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(address, timeout=60) as answer:
         page, policy = answer.read().decode(), answer.headers["content-security-policy"]
     assert "default-src 'self'" in policy
     assert re.findall(r'(?:src|href)="(?:https?:)?//[^"]*"', page) == []
     for path in re.findall(r'(?:src|href)="(static/[^"]+)"', page):
-        with urllib.request.urlopen(address + path, timeout=10) as answer:
+        with urllib.request.urlopen(route(address, path), timeout=10) as answer:
             assert answer.status == 200, path
 
 
@@ -421,7 +422,7 @@ def test_a_tab_without_a_connection_marks_the_job_as_outdated_and_recovers(brows
     tab = Tab(page := browser.new_page(), address)
     page.add_init_script("WebSocket = new Proxy(WebSocket, { construct: (T, args) => window.ws = new T(...args) })")
     tab.open()
-    page.route("**/healthz", lambda route: route.abort())
+    page.route("**/healthz", lambda request: request.abort())
     page.evaluate("ws.close()")
     expect(page.get_by_text("This page has not been updated since")).to_be_visible()
     expect(page.locator("#state")).to_be_hidden()

@@ -24,6 +24,7 @@ from orch_dashboard_panel.promql.evaluate import evaluate
 from orch_dashboard_panel.promql.parser import parse
 from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, decompress, ingest, serve_grpc
 from orch_dashboard_panel.store import Store
+from orch_dashboard_panel.tokens import Tokens
 
 Run = Callable[..., Any]
 T0 = 1_800_000_000
@@ -277,10 +278,15 @@ def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
     store = Store()
 
     async def main() -> None:
-        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0")
+        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0", Tokens("secret"))
         where = f"http://127.0.0.1:{port}"
         made = [
-            kind(endpoint=where, insecure=True, compression=grpc.Compression.Gzip)
+            kind(
+                endpoint=where,
+                insecure=True,
+                headers="authorization=Bearer%20secret",
+                compression=grpc.Compression.Gzip,
+            )
             for kind in (OTLPMetricExporter, OTLPSpanExporter, OTLPLogExporter)
         ]
         try:
@@ -375,7 +381,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
     store = Store(clock=lambda: T0 + 0.0)
 
     async def main() -> list[tuple[grpc.StatusCode, str]]:
-        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0", tokens=["secret"])
+        server, port = await serve_grpc(OtlpIngester(store), "127.0.0.1:0", Tokens("secret"))
         errors = []
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             export = channel.unary_unary(method)

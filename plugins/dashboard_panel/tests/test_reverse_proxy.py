@@ -16,7 +16,6 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from browser import CHROMIUM, MISSING, Tab, chromium
-from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.reverse_proxy import relative
 from orch_testing.polling import hang_limit
 from proxy import NAME, Proxy, certificate, proxied
@@ -121,18 +120,19 @@ def test_everything_works_behind_a_proxy_that(form: str, browser: Browser, tmp_p
         address = f"https://{NAME}:{port}{STRIPPED if form == 'strips the prefix' else KEPT}/"
         said = "" if form == "strips the prefix" else address
         with dashboard(said, site) as printed:
-            assert printed == (f"{address}?token={page_token('synthetic')}" if said else f"http://localhost:{site}/")
-            look_at_everything(browser, address)
+            shown, _, token = printed.partition("?token=")
+            assert shown == (said or f"http://localhost:{site}/")
+            look_at_everything(browser, address, token)
 
 
-def look_at_everything(browser: Browser, address: str) -> None:
+def look_at_everything(browser: Browser, address: str, token: str) -> None:
     context = browser.new_context()
     tab = Tab(context.new_page(), address)
     with tab.page.expect_console_message(lambda message: "401" in message.text):
         tab.page.goto(address)
     tab.faults.clear()
     expect(tab.page.get_by_text("needs a token")).to_be_visible()
-    tab.page.get_by_label("Token").fill("synthetic")
+    tab.page.get_by_label("Token").fill(token)
     tab.page.get_by_role("button", name="Open").click()
     tab.page.wait_for_selector("html[data-ready=yes]")
     assert tab.page.url == address

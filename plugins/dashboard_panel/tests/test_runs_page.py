@@ -25,10 +25,9 @@ from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 import orch_jobs
-from browser import CHROMIUM, MISSING, Tab, chromium
+from browser import CHROMIUM, MISSING, Tab, chromium, route
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
-from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.process import DashboardProcess
 from orch_dashboard_panel.runs import compare, series, shared_job_cache
 from orch_dashboard_panel.runs.chart import Chart
@@ -66,14 +65,14 @@ def browser() -> Iterator[Browser]:
 
 @contextmanager
 def dashboard(home: Path, job: str, *options: str, **env: str) -> Iterator[tuple[str, str]]:
-    """Run `orch dashboard`, and yield two addresses: the job's without its token, and that of all jobs."""
+    """Run `orch dashboard`, and yield two addresses: the printed one, and that of all jobs."""
     words = [sys.executable, "-m", "orch_core.cli.main", "dashboard", "--job", job, "--port", "0", *options]
     env = {**os.environ, "ORCH_HOME": str(home), **env}
     with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as child:
         try:
             assert child.stdout is not None
-            address = child.stdout.readline().split()[-1].partition("?")[0]
-            yield address, next(line for line in child.stdout if line.startswith("all your jobs:")).split()[-1]
+            address = child.stdout.readline().split()[-1]
+            yield address, json.loads((home / job / "dashboard.json").read_text())["all_jobs"]
         finally:
             child.terminate()
 
@@ -126,9 +125,9 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
         live.open()
         live.is_drawn("evaluated")
         expect(live.page.get_by_role("link", name="Runs")).to_have_attribute("href", "#runs")
-        assert "job middle only" in get(f"{address}runs")  # although the same user asks, on loopback
+        assert "job middle only" in live.page.request.get(f"{live.address}runs").text()
         live.close()  # leaving it by the link could abort a request, which is an error in the console
-        assert len(get(f"{address}api/v1/steps").splitlines()) == 101
+        assert len(get(route(address, "api/v1/steps")).splitlines()) == 101
         tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
         page.goto(all_jobs)
         page.wait_for_selector("html[data-ready=yes] .tabulator-row")
@@ -186,10 +185,10 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
     install_panels(tmp_path / "site")
     with proxied(proxy := Proxy(0, prefix, strips=True), tmp_path) as port:
         url = f"https://{NAME}:{port}{prefix}/"
-        with dashboard(home, "shared", "--url", url, PYTHONPATH=str(tmp_path / "site")) as (_, all_jobs):
+        with dashboard(home, "shared", "--url", url, PYTHONPATH=str(tmp_path / "site")) as (printed, all_jobs):
             proxy.port = urlsplit(json.loads((shared / "dashboard.json").read_text())["page"]).port
             guest = Tab(page := browser.new_page(), url)
-            page.goto(f"{url}runs?token={page_token('shared')}&job=old&job=shared")
+            page.goto(route(printed, "runs?job=old&job=shared"))
             expect(listed(page)).to_have_text(["shared"])
             expect(page.locator("table.legend tr")).to_have_text(["job", "shared"])
             page.wait_for_selector("html[data-ready=yes]")
@@ -198,6 +197,8 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
             (tmp_path / "later").rename(run_folder(shared, STARTED_AT) / "open-later.jsonl")
             page.wait_for_function(f"({DATA})('logged:loss').xs[0].length === 4")
             expect(page.locator('.tabulator-cell[tabulator-field="last0"]')).to_have_text("0.5")
+            guest.show("logs")
+            expect(page.locator("#refusal")).to_be_visible()
             guest.close()
 
             owner = Tab(page := browser.new_page(), url)
@@ -229,15 +230,22 @@ def test_only_the_owners_token_shows_other_jobs_and_no_other_site_connects(tmp_p
     shown = DashboardProcess(JobName("mine"), finished_job(tmp_path, "mine", {"loss": [1.0]}), 0)
     try:
         address = f"{shown.start().partition('?')[0]}runs"
+        bearer = {
+            name: {"Authorization": f"Bearer {shown.addresses[name].split('=')[-1]}"}
+            for name in ("token", "visit", "logged", "all_jobs")
+        }
+        cross_site = {"Sec-Fetch-Site": "cross-site", **bearer["visit"]}
         with pytest.raises(HTTPError, match="403") as refused:
-            get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"})
+            get(address, **cross_site, **{"Sec-Fetch-Dest": "image"})
         refused.value.close()
         assert not (tmp_path / "mine" / "runs.log").exists()  # its server has not been started
-        assert "job mine only" in get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"})
-        assert "job mine only" in get(address, Authorization="Bearer mine")
-        assert "job mine only" in get(address.removesuffix("runs"), Authorization="Bearer mine")
-        assert "all jobs in" in get(address, Authorization=f"Bearer {shown.addresses['all_jobs'].split('=')[1]}")
-        with pytest.raises(InvalidStatus, match="403"), connect(f"ws{address[4:]}/ws", origin="http://other.example"):
+        assert "job mine only" in get(address, **cross_site, **{"Sec-Fetch-Dest": "document"})
+        assert "job mine only" in get(address, **bearer["token"])
+        assert "job mine only" in get(address, **bearer["logged"])
+        assert "job mine only" in get(address.removesuffix("runs"), **bearer["logged"])
+        assert "all jobs in" in get(address, **bearer["all_jobs"])
+        other_site = {"origin": "http://other.example", "additional_headers": bearer["visit"]}
+        with pytest.raises(InvalidStatus, match="403"), connect(f"ws{address[4:]}/ws", **other_site):
             pass
     finally:
         shown.close()

@@ -17,6 +17,7 @@ from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job, JobError
 from orch_dashboard_panel.metric_names import Kind, Metric
+from orch_dashboard_panel.tokens import Tokens
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +38,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         raise JobError("job demo is not running")
 
     monkeypatch.setattr(board.job, "run_command", order)
-    app = Guard(create_app(board), token=TOKEN, host="127.0.0.1", names=frozenset({"testserver"}))
+    app = Guard(create_app(board), Tokens(TOKEN))
     yield schemathesis.openapi.from_asgi("/api/openapi.json", app)
     asgi._shutdown()  # otherwise its event loop, which has sockets, runs until the process exits
     board.history.close()

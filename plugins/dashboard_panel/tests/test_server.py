@@ -3,6 +3,7 @@
 import fcntl
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -11,7 +12,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
@@ -26,6 +27,7 @@ from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.polling import hang_limit, wait_until
 
 TOKEN = "0123456789abcdef"
+NOBODY = 65534
 WAIT_S = hang_limit(20.0)
 
 pytestmark = pytest.mark.slow
@@ -86,8 +88,13 @@ def running(shared_folder: Path) -> Iterator[DashboardProcess]:
     dashboard.close()
 
 
+def bearer(dashboard: DashboardProcess) -> dict[str, str]:
+    return {"authorization": f"Bearer {dashboard.addresses['token']}"}
+
+
 def get(dashboard: DashboardProcess, path: str) -> Any:
-    with urllib.request.urlopen(dashboard.addresses["page"] + path, timeout=10) as answer:
+    request = urllib.request.Request(dashboard.addresses["page"] + path, headers=bearer(dashboard))
+    with urllib.request.urlopen(request, timeout=10) as answer:
         return json.loads(answer.read())
 
 
@@ -103,7 +110,7 @@ def send(dashboard: DashboardProcess, value: float) -> None:
     from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
     from opentelemetry.sdk.resources import Resource
 
-    exporter = OTLPMetricExporter(endpoint=dashboard.addresses["otlp_http"] + "/v1/metrics")
+    exporter = OTLPMetricExporter(endpoint=dashboard.addresses["otlp_http"] + "/v1/metrics", headers=bearer(dashboard))
     reader = PeriodicExportingMetricReader(exporter, export_interval_millis=3_600_000)
     meters = MeterProvider([reader], resource=Resource({"orch.worker": "w0"}))
     meters.get_meter("test").create_gauge("orch.train.loss", "1").set(value)
@@ -119,6 +126,13 @@ def test_what_was_sent_survives_a_restart(start: Callable[..., DashboardProcess]
     first.close()
     second = start()
     assert second.addresses["otlp_grpc"] == first.addresses["otlp_grpc"], "the job's processes still send there"
+    for name in ("token", "otlp_headers"):
+        assert second.addresses[name] == first.addresses[name], "programs and the job's processes keep theirs"
+    for name in ("visit", "logged", "all_jobs"):
+        printed = first.addresses[name].partition("?")[2]
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
+            urllib.request.urlopen(f"{second.addresses['page']}api/v1/job?{printed}", timeout=10)
+        refused.value.close()
     assert newest(second, "last_over_time(orch_train_loss_ratio[1h])") == [0.5]
 
 
@@ -135,7 +149,45 @@ def test_a_second_dashboard_of_a_job_is_the_first_one(running: DashboardProcess,
     second.start()
     second.close()
     assert second.addresses == running.addresses
-    assert (shared_folder / "dashboard.json").stat().st_mode & 0o777 == 0o600
+    for name in ("dashboard.json", "dashboard.token"):
+        assert (shared_folder / name).stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("terminals", [(), (1,), (2,), (1, 2)])
+def test_only_a_terminal_gets_tokens_that_work_for_anybody(running, shared_folder, monkeypatch, terminals) -> None:
+    monkeypatch.setattr(os, "isatty", terminals.__contains__)
+    with closing(DashboardProcess(JobName("demo"), shared_folder, 0)) as second:
+        second.show_all_jobs()
+        printed = re.findall(r"http\S+", f"{second.start()}\n{second.note}")
+    names = ("visit", "all_jobs") if terminals == (1, 2) else ("logged",)
+    assert printed == [running.addresses[name] for name in names]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second user")
+def test_the_address_in_a_log_opens_nothing_for_another_user(running: DashboardProcess) -> None:
+    def status(link: str, *options: str, user: int = 0) -> str:
+        words = ["curl", "-qs", "--noproxy", "*", "-o", os.devnull, "-w", "%{http_code}", *options]
+        words.append(link.replace("?", "api/v1/job?"))
+        return subprocess.run(words, user=user, stdout=subprocess.PIPE, text=True, check=False).stdout
+
+    logged = running.addresses["logged"]
+    assert (status(logged, "-4"), status(logged, "-4", user=NOBODY)) == ("200", "401")
+    assert status(running.addresses["visit"], user=NOBODY) == "200"
+    with socket.create_connection(("127.0.0.1", urlsplit(logged).port)) as owners:
+        forwarded = f"X-Forwarded-For: 127.0.0.1:{owners.getsockname()[1]}"
+        assert status(logged, "-4", "-H", forwarded, user=NOBODY) == "401"
+
+
+def test_a_port_that_is_busy_on_the_other_address_of_localhost_is_not_used() -> None:
+    try:
+        taken = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this host has no IPv6")
+    with taken:
+        listeners, note = server._listen("127.0.0.1", taken.getsockname()[1])
+    for listener in listeners:
+        listener.close()
+    assert "is in use" in note
 
 
 def test_it_ends_with_who_has_started_it(folder: Path) -> None:
@@ -158,7 +210,7 @@ def test_it_ends_with_who_has_started_it(folder: Path) -> None:
 
 def test_a_viewer_that_reads_nothing_costs_nothing_and_leaves_nothing(running: DashboardProcess) -> None:
     address = running.addresses["page"].replace("http", "ws") + "api/v1/stream?topics=job,alerts,insights,phases"
-    with connect(address) as viewer:
+    with connect(address, additional_headers=bearer(running)) as viewer:
         assert json.loads(viewer.recv(timeout=WAIT_S))["topic"] in ("job", "alerts", "insights", "phases")
         raw = socket.create_connection(("127.0.0.1", int(running.addresses["otlp_http"].rsplit(":", 1)[1])))
         raw.sendall(b"GET /api/v1/stream?topics=job HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\n")
@@ -176,7 +228,7 @@ def test_off_loopback_a_token_is_printed_that_opens_the_page_and_is_not_the_jobs
     try:
         visit = urlsplit(dashboard.start())
         assert "the page is not encrypted" in dashboard.note
-        assert dashboard.receiver().startswith("http://127.0.0.1:"), "who sends telemetry from here needs no token"
+        assert dashboard.receiver().startswith("http://127.0.0.1:")
         token = parse_qs(visit.query)["token"][0]
         assert token not in TOKEN
         page = f"http://127.0.0.1:{visit.port}/"
@@ -197,7 +249,7 @@ def test_an_order_to_a_job_that_does_not_run_is_refused_by_the_command_line(runn
     request = urllib.request.Request(
         running.addresses["page"] + "api/v1/workers/w0/drain",
         b"{}",
-        {"authorization": f"Bearer {running.addresses['token']}", "content-type": "application/json"},
+        {**bearer(running), "content-type": "application/json"},
     )
     with pytest.raises(urllib.error.HTTPError) as refused:
         urllib.request.urlopen(request, timeout=30)
@@ -206,7 +258,7 @@ def test_an_order_to_a_job_that_does_not_run_is_refused_by_the_command_line(runn
     refused.value.close()
 
 
-def test_a_stand_in_has_the_rules_of_the_submitting_host_and_always_asks_for_the_token(folder: Path) -> None:
+def test_a_stand_in_has_the_rules_of_the_submitting_host(folder: Path) -> None:
     described = json.loads((folder / "job.json").read_text())
     described["spec"]["cluster"] = {"backend": "ssh", "coordinators": 3}
     (folder / "job.json").write_text(json.dumps(described))
@@ -215,9 +267,6 @@ def test_a_stand_in_has_the_rules_of_the_submitting_host_and_always_asks_for_the
     dashboard.stand_in(f"x-orch: {{receivers: [{{name: ops, group_wait: 0, command: [tee, {notified}]}}]}}")
     try:
         assert "?token=" in dashboard.start()
-        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
-            get(dashboard, "api/v1/query?query=1")
-        refused.value.close()
         wait_until(
             lambda: notified.exists() and "SubmittingHostLost" in notified.read_text(),
             timeout_s=WAIT_S,

@@ -61,6 +61,7 @@ class Site:
         self.diary = folder / "diary"
         self.dashboard = ""  # its address
         self._telemetry: dict[str, str] = {}  # environment variables that configure the exporter
+        self._dashboard_token = os.urandom(16).hex()  # chosen here, because the senders start first
         self._running: dict[str, Any] = {}
 
     def start(self, *, dashboard: bool) -> None:
@@ -125,6 +126,7 @@ class Site:
         """
         self._run(DESK, "agent", *join, "--places", f"w{len(HOSTS)}", "--host", "127.0.0.1", "--name", DESK)
         self.until("the dashboard's agent has joined", partial(self._joined, DESK))
+        (self._home(DESK) / f"{JOB}@{DESK}" / "dashboard.token").write_text(self._dashboard_token)
         port = self._telemetry[ENDPOINT].rpartition(":")[2]
         self._run(DESK, "dashboard", "--job", f"{JOB}@{DESK}", "--port", port)
         said = self.folder / f"{DESK}-dashboard.out"
@@ -134,7 +136,11 @@ class Site:
     def _send_telemetry_to(self, page: str) -> None:
         """Make processes that are started from now on send their telemetry to the URL `page`."""
         endpoint = page.partition("?")[0].rstrip("/")  # without the page's token
-        self._telemetry = {ENDPOINT: endpoint, "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf"}
+        self._telemetry = {
+            ENDPOINT: endpoint,
+            "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf",
+            "OTEL_EXPORTER_OTLP_HEADERS": f"authorization=Bearer%20{self._dashboard_token}",
+        }
 
     def end(self) -> dict[str, Any]:
         """Run `orch stop`, wait for the job to end, and return its summary."""

@@ -27,8 +27,8 @@ OPTION = f"{PORTS[0]}-{PORTS[-1]}"
 
 
 def workers_on_dashboard(site: SshSite) -> set[str]:
-    page = re.findall(r"dashboard: (http[^?\s]+)", site.job.output())[-1].rstrip("/")
-    url = f"{page}/api/v1/query?query={quote('orch_step_number')}"
+    page, token = re.findall(r"dashboard: (http\S+)\?token=(\w+)", site.job.output())[-1]
+    url = f"{page}api/v1/query?query={quote('orch_step_number')}&token={token}"
 
     def ask() -> set[str]:
         with build_opener(ProxyHandler({})).open(url, timeout=HANG_S) as answer:

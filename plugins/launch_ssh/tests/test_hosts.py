@@ -127,7 +127,7 @@ def kill_both(job: Launched) -> None:
 
 
 def newest_page(job: Launched) -> str:
-    return re.findall(r"dashboard: (http[^?\s]+)", job.output())[-1]
+    return re.findall(r"dashboard: (http\S+)", job.output())[-1]
 
 
 def until_both_tell(job: Launched, host: Host, metric: str, *, more_than: float = -1.0) -> None:
@@ -147,7 +147,9 @@ def told(host: Host, page: str, metric: str) -> list[dict[str, Any]]:
     def ask() -> Any:
         connection = http.client.HTTPConnection(urlsplit(page).netloc, timeout=30)
         try:
-            connection.request("GET", f"/api/v1/query?query={quote(json.dumps(metric).join('{}'))}")
+            connection.request(
+                "GET", f"/api/v1/query?query={quote(json.dumps(metric).join('{}'))}&{urlsplit(page).query}"
+            )
             return json.loads(connection.getresponse().read())
         finally:
             connection.close()

@@ -62,7 +62,7 @@ def test_torchrun_does_not_send_the_token(tmp_path):
 @pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)")
 def test_with_insecure_only_the_workers_links_are_readable(tmp_path):
     def has_remote_telemetry():
-        url = read(job, "dashboard.json")["otlp_http"] + "/api/v1/query?query=%7B%22orch.step.number%22%7D"
+        url = read(job, "dashboard.json")["visit"].replace("?", "api/v1/query?query=%7B%22orch.step.number%22%7D&")
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=HANG_S) as answer:
             return b'"w1.' in answer.read()
 

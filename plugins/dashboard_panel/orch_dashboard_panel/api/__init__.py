@@ -14,7 +14,6 @@ from fastapi.responses import RedirectResponse
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from orch_dashboard_panel.access_control import QUERIES
 from orch_dashboard_panel.api import (
     actions,
     alerts,
@@ -26,12 +25,14 @@ from orch_dashboard_panel.api import (
     websocket_and_health,
 )
 from orch_dashboard_panel.api.metrics import BadQuery
-from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
+from orch_dashboard_panel.api.shared_types import REFUSED, Json, Refusal
 from orch_dashboard_panel.api.websocket_and_health import API
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.receiver import kind_of, routes
 
 FORM: Final = "application/x-www-form-urlencoded"
+#: These paths also accept their parameters as a posted form.
+QUERIES: Final = frozenset({"/api/v1/query", "/api/v1/query_range", "/api/v1/labels", "/api/v1/series"})
 BODY_LIMIT = 256 * 1024  # bytes: more than the longest query needs
 
 
@@ -44,13 +45,14 @@ def create_app(board: DashboardState) -> FastAPI:
         redoc_url=None,
         openapi_url="/api/openapi.json",
         default_response_class=Json,
+        responses={401: {"model": Refusal}, 403: {"model": Refusal}},
     )
     app.include_router(job.router(board), prefix=API, tags=["job"], responses=REFUSED)
     app.include_router(metrics.router(board), prefix=API, tags=["metrics"])
     app.include_router(discovery.router(board), prefix=API, tags=["metrics"])
     app.include_router(spans_and_events.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
-    app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
+    app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=REFUSED)
     app.include_router(websocket_and_health.router(board))
     app.add_route("/api", lambda _: description_page.render(app.openapi()), include_in_schema=False)
     app.add_route("/api/docs", lambda _: RedirectResponse("/api"), include_in_schema=False)

@@ -1,4 +1,4 @@
-"""The API routes that need a token: they add or remove workers, mute alerts and insights, and change alert rules."""
+"""The API routes that add or remove workers, mute alerts and insights, and change alert rules."""
 
 import asyncio
 import re

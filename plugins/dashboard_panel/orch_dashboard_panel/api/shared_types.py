@@ -85,7 +85,6 @@ class Strict(BaseModel):
 
 
 REFUSED: Final[dict[int | str, dict[str, Any]]] = {400: {"model": Refusal}, 422: {"model": Refusal}}
-TOKEN: Final[dict[int | str, dict[str, Any]]] = {401: {"model": Refusal}, 403: {"model": Refusal}, **REFUSED}
 MISSING: Final[dict[int | str, dict[str, Any]]] = {404: {"model": Refusal}, **REFUSED}
 
 

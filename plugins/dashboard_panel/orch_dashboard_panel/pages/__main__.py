@@ -1,9 +1,8 @@
 """The Panel server behind the dashboard's pages: `python -m orch_dashboard_panel.pages JOB_FOLDER SOCKET`.
 
-It listens on a Unix socket in a private folder, and leaves access control to the dashboard. The Runs page of ``/job``
-shows only the given job, and that of ``/all`` every job in the same parent folder. Only ``/all`` shows the workers'
-output. The socket appears when the server is ready, and the server exits when its standard input closes.
-With ``--read-ahead``, the server preloads the jobs for ``/all`` before it creates the socket.
+It listens on a Unix socket in a private folder, and leaves access control to the dashboard. It serves one
+application for each level of `Access`, such as ``/GUEST``. The socket appears when the server is ready, and the server
+exits when its standard input closes. With ``--read-ahead``, the server preloads all jobs before it creates the socket.
 """
 
 import asyncio
@@ -29,13 +28,14 @@ from orch_dashboard_panel.runs import plugin_tabs, style
 from orch_dashboard_panel.runs.job_table import JobTable
 from orch_dashboard_panel.runs.series import Selected
 from orch_dashboard_panel.runs.shared_job_cache import Snapshot
+from orch_dashboard_panel.tokens import Access
 from orch_jobs import Catalog
 
 CONNECT_MS = 120_000  # a session is freed if its page takes longer to connect
 CHECK_MS = 2000  # and otherwise this soon after its tab has closed
 
 
-def _session(reader: Reader, snapshot: Snapshot, job: str, scope: str, *, is_owner: bool = False) -> pn.Template:
+def _session(reader: Reader, snapshot: Snapshot, job: str, scope: str, *, is_owner: bool) -> pn.Template:
     document: Any = pn.state.curdoc
     document.config.update(reconnect_session=False, notify_connection_status=False)  # browser_tab.js does both
     pn.state.onload(_free_when_closed)
@@ -74,9 +74,13 @@ async def _serve(folder: Path, socket: Path, *, reads_ahead: bool) -> None:
     every = Snapshot(catalog)
     one = Snapshot(catalog, job)
     reader = Reader(socket.with_name(DATA_SOCKET), folder)
+    only = f"job {job} only: orch dashboard prints the link to all your jobs"
     apps: dict[str, Any] = {
-        "/all": lambda: _session(reader, every, job, f"all jobs in {catalog.home.name}", is_owner=True),
-        "/job": lambda: _session(reader, one, job, f"job {job} only: orch dashboard prints the link to all your jobs"),
+        f"/{Access.GUEST.name}": lambda: _session(reader, one, job, only, is_owner=False),
+        f"/{Access.JOB.name}": lambda: _session(reader, one, job, only, is_owner=True),
+        f"/{Access.ALL_JOBS.name}": lambda: _session(
+            reader, every, job, f"all jobs in {catalog.home.name}", is_owner=True
+        ),
     }
     _kept = _read_ahead(every, job) if reads_ahead else None
     gc.freeze()

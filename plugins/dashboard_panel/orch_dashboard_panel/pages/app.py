@@ -46,8 +46,8 @@ logger = logging.getLogger(__name__)
 class App:
     """The dashboard in one browser tab, which shows the job named `job` with the data that `reader` fetches.
 
-    `snapshot` is the cache of jobs that the Runs page may show. `is_owner` is true if the viewer has the job owner's
-    token, which the Logs and Stacks pages require.
+    `snapshot` is the cache of jobs that the Runs page may show. `is_owner` is false for the guest of a shared
+    dashboard, who may not see the Logs and Stacks pages.
     """
 
     def __init__(self, reader: Reader, snapshot: Snapshot, job: str, *, is_owner: bool) -> None:

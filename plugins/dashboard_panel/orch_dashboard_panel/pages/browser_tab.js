@@ -168,7 +168,7 @@ async function act({ path, body, method = "POST" }) {
   try {
     const headers = { "content-type": "application/json" }
     const response = await fetch(`api/v1/${path}`, { method, headers, body: JSON.stringify(body) })
-    if (response.status === 401) return notify("This needs the page's token. Open the whole address that orch has printed; orch dashboard prints it again.")
+    if (response.status === 401) return notify("Your token has expired. Reload this page to learn how to get a new one.")
     const { said, detail } = await response.json()
     notify(response.ok ? said ?? "Done." : detail)
   } catch (error) {

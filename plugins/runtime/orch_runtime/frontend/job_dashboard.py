@@ -77,7 +77,7 @@ def show_dashboard(
             yield DashboardInfo(messages, "", dashboard)
             return
         if receiver := dashboard.receiver():
-            os.environ.update(sending_to(receiver, os.environ))
+            os.environ.update(sending_to(receiver, os.environ) | with_headers(dashboard.receiver_headers(), os.environ))
         yield DashboardInfo(messages, dashboard.receiver_for_hosts(), dashboard)
 
 
@@ -87,6 +87,20 @@ def _warn(text: str) -> None:
 
 def _endpoints() -> list[str]:
     return [ENDPOINT, *(f"{OTLP}{signal}_ENDPOINT" for signal in SIGNALS)]
+
+
+def with_headers(headers: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the OpenTelemetry variables that add `headers` to each kind of telemetry without an endpoint of its own.
+
+    The headers in `environment` are kept, because the script may have an exporter for a receiver that needs them.
+    """
+    changed = {}
+    for signal in SIGNALS:
+        if headers and not environment.get(f"{OTLP}{signal}_ENDPOINT"):
+            name = f"{OTLP}{signal}_HEADERS"
+            own = environment.get(name) or environment.get(f"{OTLP}HEADERS")
+            changed[name] = f"{own},{headers}" if own else headers
+    return changed
 
 
 def sending_to(receiver: str, environment: Mapping[str, str]) -> dict[str, str]:

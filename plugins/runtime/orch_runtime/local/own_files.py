@@ -60,7 +60,7 @@ OUTPUTS = _files(r"paths-\d+-.+\.jsonl|kept-[0-9a-f]{32}\.(json|data)|retry-.+|b
 # Only for `collisions`: the folders of earlier runs may hold the user's files, too.
 JOB: Names = {
     **RUN,
-    **_files(r"page-rules\.json"),
+    **_files(r"page-rules\.json", r"dashboard\.token"),
     "main-progress": None,
     "outputs": OUTPUTS,
     "code": CODE,

@@ -28,8 +28,7 @@ from orch_runtime.frontend.output import job_outcome
     "--host",
     metavar="ADDRESS",
     default=DASHBOARD_HOST,
-    help="Address on which the page can be reached, such as 0.0.0.0 for all of this host. It then asks for a token, "
-    f"which is printed.  [{DASHBOARD_HOST}]",
+    help=f"Address on which the page can be reached, such as 0.0.0.0 for all of this host.  [{DASHBOARD_HOST}]",
 )
 @click.option(
     "--url",

@@ -347,8 +347,8 @@ _DECLARATIONS = (
     ),
     Flag(
         "--dashboard-host", "ADDRESS", Group.MONITORING, Secrecy.PRIVATE, Resume.ADDABLE,
-        "Address on which the web page can be reached, such as 0.0.0.0 for all of this host. It then asks for a "
-        f"token, which is printed.  [{DASHBOARD_HOST}]",
+        "Address on which the web page can be reached, such as 0.0.0.0 for all of this host.  "
+        f"[{DASHBOARD_HOST}]",
         parent="--dashboard", requires=Requirement.ADDRESS,
     ),
     Flag(
