@@ -70,7 +70,8 @@ def test_a_job_resumes_from_an_older_checkpoint_if_table_rows_in_the_newest_one_
     older, newest = manifests.found(store)
     damage_first_block(store, manifests.read(store, newest))
     ended = train(tmp_path, 1, 2, "--resume", TABLE="servers")
-    assert (ended.code, ended.summary["lost_steps"]) == (0, FAILS_AT - manifests.step_of(older)), ended.output
+    assert (ended.code, ended.summary["resumed_at"]) == (0, manifests.step_of(older)), ended.output
+    assert "s0.2" not in ended.output, "a small table costs no replacement"
     assert "is damaged, at 0.weight[block 0]" in ended.output
     assert ended.summary["weights_sha256"] == plain_weights(SCRIPT, shards=2, TABLE="servers")
 
