@@ -37,6 +37,7 @@ class AgentCommand:
         prefix: The words that precede `python` in :meth:`argv`, for `--agent-prefix`. They forward signals.
         is_python_chosen: Whether `python` comes from `--agent-python`. Otherwise it is the submitting host's.
         threads: The number of threads with which each process computes.
+        secret_names: The variables of this process whose values hold a secret. Never store their values.
     """
 
     job: JobName
@@ -55,6 +56,7 @@ class AgentCommand:
     prefix: tuple[str, ...] = ()
     is_python_chosen: bool = False
     threads: int = 1
+    secret_names: tuple[str, ...] = ()
 
     def cpus_for(self, workers: int) -> int:
         """Return the number of CPUs that `workers` workers need: one for each thread of each process."""

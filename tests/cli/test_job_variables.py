@@ -3,6 +3,7 @@
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -85,6 +86,19 @@ def test_an_invalid_variable_option_gives_a_one_line_error_without_the_value(orc
     assert (code, told.count("\n")) == (2, 1)
     assert said in told
     assert "made" not in told
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--checkpoint", f"s3://ada:{VALUE}x@bucket/runs"], "--checkpoint holds the login of a URL"),
+        (["--secret", "LAB_KEY", "--health-check", f"probe {VALUE}"], "--health-check holds the value of LAB_KEY"),
+    ],
+)
+def test_a_secret_in_an_option_that_orch_must_store_is_refused(orch, words, said):
+    with mock.patch.dict(os.environ):  # the login gets a variable
+        code, _, error = orch("run", *words, "train.py")
+    assert (code, said in error, VALUE in error) == (2, True, False), error
 
 
 def test_setting_pythonhashseed_with_the_env_option_is_refused_with_a_hint_to_use_the_seed_option(orch):

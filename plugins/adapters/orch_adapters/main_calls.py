@@ -24,7 +24,16 @@ import torch
 from orch_adapters.object_changes import can_send
 from orch_adapters.script_code import script_frames
 from orch_core.filesystem import is_full, write_atomically
-from orch_runtime.api.training import adapter_session, bytes_of, calling_frames, decode, encode, named_variables
+from orch_runtime.api.training import (
+    adapter_session,
+    bytes_of,
+    calling_frames,
+    decode,
+    encode,
+    named_variables,
+    with_secrets,
+    without_secrets,
+)
 
 T = TypeVar("T")
 
@@ -63,10 +72,12 @@ def from_main(value: T) -> T:
     if marker is not None and marker.exists():
         if adapter_session().is_main:
             adapter_session().outputs.note_barrier()
-        stored = bytearray(marker.read_bytes())
-        return cast(T, decode(torch.frombuffer(stored, dtype=torch.uint8))["value"]) if stored else value
+        if not (stored := marker.read_bytes()):
+            return value
+        return cast(T, decode(torch.frombuffer(bytearray(with_secrets(stored)), dtype=torch.uint8))["value"])
     if marker is not None and adapter_session().is_main:
-        _mark(marker, bytes(bytes_of(encode({"value": value}))) if can_send(value, math.inf) else b"")
+        is_sendable = can_send(value, math.inf)
+        _mark(marker, without_secrets(bytes(bytes_of(encode({"value": value})))) if is_sendable else b"")
     return value
 
 

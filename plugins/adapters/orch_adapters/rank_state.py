@@ -20,7 +20,7 @@ from orch_adapters.script_state import ScriptState, fingerprint_of
 from orch_adapters.script_variables import MANY, ScriptObjects
 from orch_adapters.shard_checksums import shard_checksum
 from orch_adapters.variable_table import Entry, Kind, Path, Table
-from orch_runtime.api.training import Packer, is_sharded, local, region, unpack
+from orch_runtime.api.training import Packer, concealing, in_packed, is_sharded, local, region, revealing, unpack
 
 
 class RankObjects(ScriptObjects):
@@ -115,11 +115,13 @@ class RankState(ScriptState):
         rank_values = {}
         state = self.state_dict()
         state["files"] = sorted({text for _, value in state["changes"].values() for text in _files_in(value)})
-        self._names = {key: state[key] for key in ("moved", "links", "files") if state[key]}
+        conceal = concealing()
+        self._names = {key: _rewritten(state[key], conceal) for key in ("moved", "links", "files") if state[key]}
         for path, (operation, value) in state["changes"].items():
             packer = Packer()
             offsets = entries[path].detail if isinstance(value, Tensor) else None
-            rank_values[path] = _Stored(operation, packer.pack(value, ""), packer.tensors, offsets)
+            packed = in_packed(packer.pack(value, ""), conceal)
+            rank_values[in_packed(path, conceal)] = _Stored(operation, packed, packer.tensors, offsets)
         self._collected = rank_values, {path: stored.digest for path, stored in rank_values.items()}
 
     def write(self, folder: FilePath) -> None:
@@ -151,15 +153,17 @@ class RankState(ScriptState):
         State that would stop training again is then not restored. In all other cases pass None.
         """
         source = self._rank % ranks
+        reveal = revealing()
         files = {
-            rank: torch.load(folder / f"script-{rank}.pt", "cpu", weights_only=True, mmap=True)
+            rank: _rewritten(torch.load(folder / f"script-{rank}.pt", "cpu", weights_only=True, mmap=True), reveal)
             for rank in (range(ranks) if is_resized else {0, source})
         }
         rank_values = {path: _Stored(*(stored or files[0][path])) for path, stored in files[source].items()}
         all_values = [
             (rank, path, _Stored(*fields)) for rank, file in files.items() for path, fields in file.items() if fields
         ]
-        names = torch.load(file, weights_only=True) if (file := folder / f"script-names-{source}.pt").exists() else {}
+        file = folder / f"script-names-{source}.pt"
+        names = _rewritten(torch.load(file, weights_only=True), reveal) if file.exists() else {}
         table = self._objects.table(complete=True, moved=names.get("moved", ()))
         changes = {}
         copied = set()
@@ -195,6 +199,13 @@ class RankState(ScriptState):
             for path, entry in table.entries.items()
             if start_values.is_clock_reading(entry.value, is_set_at_start=self._initial.get(path, (0,))[0] is None)
         }
+
+
+def _rewritten(content: Any, rewrite: Callable[[str], str]) -> Any:
+    """Apply `rewrite`, which conceals or reveals secrets, to the paths and packed values in a file's `content`."""
+    if isinstance(content, dict):
+        return {in_packed(key, rewrite): _rewritten(value, rewrite) for key, value in content.items()}
+    return in_packed(content, rewrite)
 
 
 def _is_partitioned(entry: Entry) -> bool:

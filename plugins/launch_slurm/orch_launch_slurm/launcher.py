@@ -80,7 +80,7 @@ class Slurm(GroupLauncher):
             raise ConfigurationError(
                 f"{self._environment_file} cannot be read here: put the job's folder on a shared file system"
             ) from error
-        own = {name: os.environ[name] for name in OF_CLUSTER if name in os.environ}
+        own = {name: os.environ[name] for name in (*OF_CLUSTER, *self._agent.secret_names) if name in os.environ}
         self._commands = Commands({**saved, **own, **self._agent.environment})
         self._is_prepared = True
         self._commands.run(*self._sbatch(self._placement(), 1, {"test-only": ""}))
@@ -196,16 +196,15 @@ class Slurm(GroupLauncher):
     def _prepare(self) -> None:
         """Save the environment for launchers on other hosts, before the first submission.
 
-        It may contain credentials of the user's shell, but not those of `--secret`, which every agent has already.
+        Secrets are left out. Slurm has passed them to every agent, so those launchers use their own.
         """
         if self._is_prepared:
             return
         if warning := self._grace_warning():
             logger.warning("event=grace-exceeds-kill-wait why=%r", warning)
         self._outputs.mkdir(mode=0o700, parents=True, exist_ok=True)
-        shell = {
-            name: value for name, value in self._commands.environment.items() if name not in self._agent.environment
-        }
+        left_out = {*self._agent.environment, *self._agent.secret_names}
+        shell = {name: value for name, value in self._commands.environment.items() if name not in left_out}
         with tempfile.NamedTemporaryFile("w", dir=self._outputs, delete=False) as draft:  # only its owner can read it
             json.dump(shell, draft)
         os.replace(draft.name, self._environment_file)

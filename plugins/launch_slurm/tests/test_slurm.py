@@ -191,15 +191,17 @@ def test_the_directory_is_created_for_a_script_that_is_sent(site: Site) -> None:
 
 def test_an_agent_submits_exactly_what_the_submitting_host_would(site: Site, monkeypatch) -> None:
     monkeypatch.setenv("SBATCH_ACCOUNT", "lab")
-    first = site.launcher(environment={"ORCH_PROXY": "p:1"})
+    monkeypatch.setenv("HF_TOKEN", "made-up-7f3a")
+    first = site.launcher(environment={"ORCH_PROXY": "p:1"}, secret_names=("HF_TOKEN",))
     first.start(1, 2)
     submitted = site.environment()
     assert (submitted["SBATCH_ACCOUNT"], submitted["ORCH_PROXY"]) == ("lab", "p:1")
     saved = site.folder / "agents" / "environment.json"
     assert saved.stat().st_mode & 0o777 == 0o600
+    assert "made-up-7f3a" not in saved.read_text()
     for name in ("SLURM_JOB_ID", "SLURM_MEM_PER_CPU", "CUDA_VISIBLE_DEVICES", "OTEL_EXPORTER_OTLP_HEADERS", "SCRATCH"):
         monkeypatch.setenv(name, "1")
-    second = site.launcher_of_agent(environment={"ORCH_PROXY": "p:1"})
+    second = site.launcher_of_agent(environment={"ORCH_PROXY": "p:1"}, secret_names=("HF_TOKEN",))
     second.take_over()
     second.start(1, 2)
     one, trial, other = site.typed("sbatch")

@@ -30,7 +30,7 @@ from orch_adapters.object_changes import BIND, OVERWRITE, REMOVE, UNSENDABLE, Ch
 from orch_adapters.script_state import ScriptState, fingerprint_of
 from orch_adapters.script_variables import ScriptObjects
 from orch_adapters.variable_table import Entry, Kind, Path, shown
-from orch_runtime.api.training import AdapterSession, bytes_of, decode, encode
+from orch_runtime.api.training import AdapterSession, bytes_of, decode, encode, with_secrets, without_secrets
 
 STORED_BYTES = 256 << 10
 STORED_ITEMS = 5000  # of one collection, which is stored again whenever it grows
@@ -125,7 +125,7 @@ class MainVariables:
             for path, change in variable_changes.items()
         }
         stored = next((candidate for candidate in (old | small, old) if _is_small(candidate)), None)
-        data = None if stored is None else bytes(bytes_of(encode({"changes": stored})))
+        data = None if stored is None else without_secrets(bytes(bytes_of(encode({"changes": stored}))))
         self._journal.store_variables(data, sorted(names - self._common), sorted(names & self._common))
 
     # ---------------------------------------------------------------- for a successor
@@ -156,7 +156,9 @@ class MainVariables:
         journal = self._journal
         step = self._session.steps_applied
         data = self._journal.read_variables()
-        changes: Changes = decode(torch.frombuffer(bytearray(data), dtype=torch.uint8))["changes"] if data else {}
+        changes: Changes = {}
+        if data:
+            changes = decode(torch.frombuffer(bytearray(with_secrets(data)), dtype=torch.uint8))["changes"]
         stored = journal.variables
         if is_from_main:
             self._own = {*changes}

@@ -10,6 +10,7 @@ import torch
 from transformers.trainer_utils import has_length
 
 from orch_adapters import is_own, sample_checksum
+from orch_runtime.api.host import current_secrets
 
 DATA = "data set"
 BATCH = "batch size"
@@ -54,7 +55,8 @@ def describe(trainer: Any) -> dict[str, str]:
     else:
         rows = data.indices if isinstance(data, torch.utils.data.Subset) else data if type(data) is list else None
     names = [field.name for field in dataclasses.fields(args) if field.init and not IGNORED.fullmatch(field.name)]
-    return {name: _text(getattr(args, name, None)) for name in names} | {
+    secrets = current_secrets()
+    return {name: secrets.redact(_text(getattr(args, name, None))) for name in names} | {
         FOLDER: TIMESTAMP.sub("", str(args.output_dir)),
         BATCH: str(args.per_device_train_batch_size * args.gradient_accumulation_steps),
         DATA: f"{length} {sample_checksum(rows, 0)}",

@@ -17,6 +17,7 @@ from transformers.trainer_utils import has_length
 from orch_adapters import RankObjects, RankState, checksum_share, scopes_of
 from orch_integration_transformers.autosave import fsdp_shards, zero_partitions, zero_weights
 from orch_integration_transformers.autosave.patches import replaced, wrapped
+from orch_runtime.api.host import current_secrets
 from orch_torchrun.api import Autosave
 
 #: Attributes that the Trainer restores, or that hold no state. `_last_loaded_step` describes vLLM's process.
@@ -29,7 +30,7 @@ BOOKKEEPING = re.compile(
 )
 #: With these arguments a save is complete, is not pushed, and neither rotates other checkpoints nor becomes the best.
 WHILE_SAVING: dict[str, Any] = {"save_only_model": False, "save_on_each_node": False, "push_to_hub": False}
-WHILE_SAVING |= {"save_total_limit": None, "save_strategy": "no"}
+WHILE_SAVING |= {"save_total_limit": None, "save_strategy": "no", "hub_token": None}
 BUFFER_BYTES = 1 << 20  # larger buffers of the model, such as quantized weights, are left to the Trainer
 
 
@@ -55,7 +56,7 @@ def write(trainer: Any, folder: Path) -> None:
     # Some models are saved under older names, and a resume would skip those weights.
     as_in_memory = functools.partialmethod(PreTrainedModel.save_pretrained, save_original_format=False)
     with (
-        replaced(trainer.args, output_dir=str(folder), **WHILE_SAVING),
+        replaced(trainer.args, **_without_secrets(trainer.args) | WHILE_SAVING | {"output_dir": str(folder)}),
         replaced(trainer.state, stateful_callbacks=copy.deepcopy(trainer.state.stateful_callbacks)),
         replaced(trainer, store_flos=lambda: None, _save=functools.partial(deferring, trainer._save)),
         replaced(trainer, create_model_card=lambda *_, **__: None),
@@ -70,6 +71,14 @@ def write(trainer: Any, folder: Path) -> None:
     zero_weights.write(trainer, folder)
     if trainer.args.process_index == 0:  # without this file, the Trainer cannot resume
         (checkpoint_in(folder, trainer.state.global_step) / "trainer_state.json").stat()
+
+
+def _without_secrets(args: Any) -> dict[str, str]:
+    """Return new values for those of the Trainer's `args` that hold a secret, because a checkpoint includes them."""
+    secrets = current_secrets()
+    texts = {name: value for name, value in vars(args).items() if type(value) is str}
+    concealed = {name: secrets.conceal(text, with_weak=False) for name, text in texts.items()}
+    return {name: text for name, text in concealed.items() if text != texts[name]}
 
 
 def load(trainer: Any, plain: Callable[..., None], checkpoint: str, *args: Any, **options: Any) -> None:

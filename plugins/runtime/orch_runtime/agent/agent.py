@@ -52,7 +52,7 @@ from orch_runtime.agent.warning_signals import WarningSignals
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.curves.file_format import run_folder
-from orch_runtime.local import network_interfaces, setup_files, slurm_allocation, user_signals
+from orch_runtime.local import known_secrets, network_interfaces, setup_files, slurm_allocation, user_signals
 from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
@@ -138,6 +138,7 @@ class Agent:
         self._connect = connect
         self._caller = MAIN_AGENT  # its name on the stream to the leader
         self._whereabouts: Whereabouts = job.whereabouts
+        known_secrets.declare(job.spec.secrets)
         shared = environment(os.environ, job, folder)
         if part.address:
             shared |= network_interfaces.worker_variables(job, part.host, part.address)

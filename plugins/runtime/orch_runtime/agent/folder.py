@@ -565,13 +565,16 @@ def _has_content(file: Path, pattern: bytes) -> bool:
 
 
 def _open_lock(path: Path, stack: contextlib.ExitStack) -> int:
-    """Create a job folder if it is missing, and open its lock file until `stack` is closed."""
+    """Create a job folder if it is missing, make a new one private, and open its lock file until `stack` is closed."""
     is_new = not path.exists()
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if path.parent.name == DEFAULT_HOME:
         _hide_from_git(path.parent)
     elif is_new:  # another ORCH_HOME, or an existing folder, may have files that the user wants to commit
         _hide_from_git(path)
+    if not (path / LOCK).exists():  # the user or a launcher may have created the folder
+        with contextlib.suppress(OSError):  # some file systems have no permissions
+            path.chmod(path.stat().st_mode & ~0o077)
     lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     stack.callback(os.close, lock)
     return lock

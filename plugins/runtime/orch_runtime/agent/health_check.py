@@ -8,6 +8,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent.device_reports import timeout_s
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.agent.spawn.process import Child, Spawner
+from orch_runtime.local import known_secrets
 from orch_runtime.local.shared_memory import memory_file
 from orch_runtime.protocol.exit_codes import how_it_ended
 
@@ -82,6 +83,7 @@ class HealthCheck:
         if self._output is not None:
             start = max(0, os.fstat(self._output).st_size - TAIL_BYTES)
             tail = os.pread(self._output, TAIL_BYTES, start).decode(errors="replace").strip()
+            tail = known_secrets.redact(tail)
         self.close()
         logger.info("event=health-check problem=%r output=%r", problem, tail)
         last_line = clean(tail.rpartition("\n")[2])[:200]

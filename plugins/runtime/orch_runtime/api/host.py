@@ -2,6 +2,7 @@
 
 from orch_runtime import earlier_exports
 from orch_runtime.local.exit_report import ExitReport
+from orch_runtime.local.known_secrets import current as current_secrets
 from orch_runtime.local.proc import CPU_TIMES as STAT_CPU_TIMES
 from orch_runtime.local.proc import EXIT_STATUS as STAT_EXIT_STATUS
 from orch_runtime.local.proc import STATE as STAT_STATE

@@ -50,4 +50,7 @@ from orch_runtime.worker.state.history import PLENTY, Lane, Mark, Progress, Spre
 from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.state.packing import Packer, copied, unpack
 from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
+from orch_runtime.worker.state.stored_secrets import concealing, in_packed, revealing
+from orch_runtime.worker.state.stored_secrets import for_file as without_secrets
+from orch_runtime.worker.state.stored_secrets import from_file as with_secrets
 from orch_runtime.worker.step.step_driver import StepDriver

@@ -14,6 +14,8 @@ from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent.folder import OUTPUTS, TOKEN, read_description
 from orch_runtime.cluster import prefix_relay
+from orch_runtime.frontend.options import job_variables
+from orch_runtime.local import known_secrets
 
 SUBMITTED_FROM = "ORCH_SUBMITTED_FROM"  # set for launched agents: the job's folder on the submitting host
 RECEIVER = "ORCH_DASHBOARD"  # set for launched agents: `Dashboard.receiver_for_hosts()`
@@ -62,6 +64,11 @@ def make(
     """
     cluster = spec.cluster
     assert cluster is not None
+    known_secrets.declare(spec.secrets)
+    try:
+        variables = job_variables.values_of(spec)
+    except known_secrets.MissingSecret:  # this caller starts no agents
+        variables = {}
     command = AgentCommand(
         spec.name,
         cluster.agent_python or cluster.python,
@@ -69,7 +76,7 @@ def make(
         cluster.directory,
         folder / TOKEN,
         folder / OUTPUTS,
-        {**environment, **spec.variables, SUBMITTED_FROM: cluster.folder},
+        {**environment, **variables, SUBMITTED_FROM: cluster.folder},
         grace_s=cluster.grace_s,
         spares=cluster.spares,
         job_folder=Path(cluster.folder),
@@ -79,6 +86,7 @@ def make(
         prefix=prefix_relay.around(cluster.agent_prefix),
         is_python_chosen=bool(cluster.agent_python),
         threads=spec.threads,
+        secret_names=known_secrets.current().holders,
     ).with_variables(",".join(spec.secrets), os.environ)
     return plugins.installed().make_launcher(cluster.backend, cluster.target, cluster.options, command)
 

@@ -10,11 +10,16 @@ import shutil
 from pathlib import Path
 from typing import BinaryIO
 
+from orch_runtime.local import known_secrets
+
 LIMIT_BYTES = 512 * 1024
 
 
 class BoundedLog(logging.Handler):
-    """A logging handler that rotates its file at a size limit, and ignores write errors such as a full disk."""
+    """A logging handler that rotates its file at a size limit, and ignores write errors such as a full disk.
+
+    The file gets no secrets.
+    """
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -22,7 +27,7 @@ class BoundedLog(logging.Handler):
         self._file: BinaryIO | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+        line = f"{known_secrets.redact(self.format(record))}\n".encode(errors="backslashreplace")
         with contextlib.suppress(OSError):
             self._file = self._file or self._path.open("ab", buffering=0)
             self._file.write(line)

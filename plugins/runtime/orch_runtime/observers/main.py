@@ -17,6 +17,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.observer import JobEvent
 from orch_runtime.local import user_signals
+from orch_runtime.observers.settings import revealed
 
 CLASSES = {event_type.__name__: event_type for event_type in get_args(JobEvent)}
 
@@ -41,7 +42,7 @@ def main() -> None:
         os.dup2(nothing.fileno(), 0)  # a program that the observer starts must not consume events
         start = codec.decode(Start, next(lines))
         try:
-            observer = plugins.installed().make_observer(start.name, start.options)
+            observer = plugins.installed().make_observer(start.name, revealed(start.options))
         except OrchError as error:
             sys.exit(str(error))
         for line in lines:

@@ -20,6 +20,7 @@ from typing import IO
 from orch_core.contracts import codec
 from orch_core.contracts.observer import JobEnded, JobEvent
 from orch_runtime.agent.spawn import exec_wrapper
+from orch_runtime.local import known_secrets
 from orch_runtime.local.priority import lower_priority, ordinary_policy
 from orch_runtime.local.secret_words import SECRET_WORDS
 from orch_runtime.observers import main
@@ -130,9 +131,10 @@ class ObserverProcess:
                 os.killpg(process.pid, signal.SIGKILL)
 
     def _read(self, output: IO[bytes]) -> None:
+        secrets = known_secrets.current()
         with output:
             while line := output.readline(LINE_LIMIT):
-                text = line.decode(errors="replace").rstrip()
+                text = secrets.conceal(line.decode(errors="replace").rstrip())
                 for secret in sorted(self._secrets, key=len, reverse=True):
                     text = text.replace(secret, "...")
                 self._shown += 1

@@ -8,6 +8,7 @@ from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.spawn import orphan_guardian
 from orch_runtime.agent.spawn.malloc_tunables import malloc_tunables
+from orch_runtime.local import known_secrets
 
 #: Variables that children do not inherit. A script would trust a rank in its environment, and it would be wrong.
 FOREIGN_VARIABLES = (
@@ -58,6 +59,8 @@ def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dic
         PYTHONIOENCODING="utf-8:backslashreplace",
         GRPC_ENABLE_FORK_SUPPORT="0",  # see orch_core.network
     )
+    if job.spec.secrets:
+        env[known_secrets.DECLARED] = ",".join(job.spec.secrets)
     env.pop(orphan_guardian.WORKER_MARKER, None)
     return env
 

@@ -1,4 +1,4 @@
-"""Capture of worker output: every byte goes to the worker's log file, and cleaned lines go to the display.
+"""Capture of worker output: all but its secrets goes to the worker's log file, and cleaned lines go to the display.
 
 One thread reads all pipes, so a worker never waits for a terminal. The file is complete, while the display may drop
 lines. Carriage returns, unterminated lines, megabytes per second and binary output are all handled.
@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from orch_core.filesystem import is_full
+from orch_runtime.local import known_secrets
 from orch_runtime.local.priority import lower_priority
 
 READ_SIZE = 256 * 1024
@@ -28,6 +29,7 @@ LINE_LIMIT = 4096  # bytes shown per line; the log file has the whole line
 IDLE_S = 1.0
 REFRESH_S = 5.0
 TICK_S = 0.25
+HOLD_S = 0.2  # how long an unterminated line waits for its rest, in which a secret may continue
 DRAIN_S = 1.0  # longest time a pipe is read after its worker exits, if another process keeps writing
 
 ESCAPES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b[\]PX^_][^\x07\x1b]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?")
@@ -136,10 +138,43 @@ def _line(line: bytes, skipped: int = 0) -> str:
 
 
 @dataclass(slots=True)
+class Redactor:
+    """A filter that removes secrets from raw output, even if a read ends within one. The caller passes in the time."""
+
+    secrets: known_secrets.Secrets
+    held: bytes = b""  # the unterminated line
+    held_at: float = 0.0
+
+    def feed(self, data: bytes, now: float) -> bytes:
+        """Add output, and return the redacted lines that it completes."""
+        data = self.held + data
+        end = max(data.rfind(b"\n"), data.rfind(b"\r")) + 1
+        if len(data) - end > PIPE_SIZE:
+            end = data.rfind(b" ", -READ_SIZE) + 1 or len(data)
+        if end or not self.held:
+            self.held_at = now
+        self.held = data[end:]
+        return self._redacted(data[:end])
+
+    def overdue(self, now: float) -> bytes:
+        """Return the redacted unterminated line if it has waited long enough for its rest, and otherwise b""."""
+        return self.end() if self.held and now - self.held_at >= HOLD_S else b""
+
+    def end(self) -> bytes:
+        """Return the redacted unterminated line."""
+        held, self.held = self.held, b""
+        return self._redacted(held)
+
+    def _redacted(self, data: bytes) -> bytes:
+        return self.secrets.redact(data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+
+
+@dataclass(slots=True)
 class _Source:
     worker: str
     pipe: int
     files: tuple[int, ...]
+    redactor: Redactor
     shown: bool = True  # whether the output is also displayed
     lines: Lines = field(default_factory=Lines)
     ended_at: float | None = None  # when the worker exited
@@ -190,7 +225,7 @@ class LogPump:
         except OSError:
             pass  # the user's limit on pipe memory is reached; the default size works too
         with self._lock:
-            self._coming.append(_Source(worker, read, tuple(files), shown))
+            self._coming.append(_Source(worker, read, tuple(files), Redactor(known_secrets.current()), shown))
         self._poke()
         return write
 
@@ -227,6 +262,8 @@ class LogPump:
             busy = self._turn(sources)
             now = time.monotonic()
             for source in list(sources.values()):
+                if source.pipe not in busy:
+                    self._pass_on(source, source.redactor.overdue(now))
                 self._display(source, source.lines.overdue(now))
                 drained = source.ended_at is not None and (source.pipe not in busy or now - source.ended_at > DRAIN_S)
                 if drained or (closing and source.pipe not in busy):
@@ -248,8 +285,7 @@ class LogPump:
                 continue
             if data:
                 busy.add(source.pipe)
-                self._write(source, data)
-                self._display(source, source.lines.feed(data, time.monotonic()))
+                self._pass_on(source, source.redactor.feed(data, time.monotonic()))
             else:
                 self._finish(source, sources)
         return busy
@@ -269,10 +305,16 @@ class LogPump:
         if sources.pop(source.pipe, None) is None:
             return
         self._selector.unregister(source.pipe)
+        self._pass_on(source, source.redactor.end())
         self._display(source, source.lines.end())
         for descriptor in (source.pipe, *source.files):
             with suppress(OSError):  # a network file system reports failed writes here
                 os.close(descriptor)
+
+    def _pass_on(self, source: _Source, data: bytes) -> None:
+        if data:
+            self._write(source, data)
+            self._display(source, source.lines.feed(data, time.monotonic()))
 
     def _display(self, source: _Source, text: str) -> None:
         if text and source.shown:

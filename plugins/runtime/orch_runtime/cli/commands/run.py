@@ -21,7 +21,7 @@ from orch_core import failpoints, plugins
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
-from orch_runtime.frontend.options import slurm_options
+from orch_runtime.frontend.options import job_variables, slurm_options
 from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
 from orch_runtime.frontend.options.run_command import RunCommand
 from orch_runtime.frontend.options.run_options import RunOptions
@@ -56,7 +56,7 @@ def execute(options: RunOptions) -> int:
 
         if local_daemon.PIPE not in os.environ:
             return local_daemon.start()
-    os.environ.update(options.asked.variables)
+    os.environ.update(job_variables.values_of(options.asked))
     _warn_about_allocation(options)
     from orch_runtime.agent import job_host
     from orch_runtime.agent.folder import home

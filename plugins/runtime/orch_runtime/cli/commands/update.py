@@ -23,7 +23,7 @@ from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import inspect, running, send_command
 from orch_runtime.cli.update_progress import await_outcome
 from orch_runtime.frontend.options.shared import job_option
-from orch_runtime.local import code_versions
+from orch_runtime.local import code_versions, known_secrets
 from orch_runtime.local.code_archive import CodeArchive
 from orch_runtime.status_types import UpdateJson
 
@@ -71,6 +71,8 @@ def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | No
     if not 0 < timeout_s < math.inf:
         raise ConfigurationError(f"--timeout is {timeout_s:g}: give a number of seconds above 0")
     path = folder.submitting_folder(running(job))
+    if script_args is not None:
+        script_args = _concealed(script_args, folder.read_description(path).spec.secrets)
     code = _prepare(path, script_args)
     request = {"id": secrets.token_hex(8), "code": codec.encode(code).decode(), "timeout_s": repr(timeout_s)}
     if script_args is not None:
@@ -87,6 +89,24 @@ def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | No
     _report(folder.job_of(path), outcome, as_json=as_json)
     if outcome["stage"] != UpdateStage.DONE:
         raise click.exceptions.Exit(failure_code)
+
+
+def _concealed(script_args: tuple[str, ...], of_job: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the script's new arguments with references to the job's secrets, whose names are `of_job`.
+
+    Raises ConfigurationError for any other secret, because the running agents do not have it.
+    """
+    from orch_runtime.frontend.options import typed_secrets
+
+    known_secrets.declare(of_job)
+    concealed = typed_secrets.conceal(script_args)
+    names = {match["name"] for word in concealed for match in known_secrets.REFERENCE.finditer(word)}
+    if new := sorted(names - {*of_job}):
+        raise ConfigurationError(
+            f"the arguments hold a secret ({', '.join(new)}) that the running job does not have: stop the job, and "
+            f"give them to `orch run --resume`"
+        )
+    return concealed
 
 
 def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:

@@ -103,7 +103,8 @@ def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | 
         runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted)) if (known := earlier or shared) is None else known.job.spec
         job_variables.require_secrets(spec, "it must be in the environment of each host's agent")
-        os.environ.update(spec.variables)  # a launcher has set them too, but a scheduler or a container may drop some
+        # A launcher has set them too, but a scheduler or a container may drop some.
+        os.environ.update(job_variables.values_of(spec))
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
         workers = spec.workers + spec.servers
         enough_gpus(spec.procs_per_worker)

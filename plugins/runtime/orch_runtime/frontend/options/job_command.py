@@ -11,7 +11,7 @@ from click.shell_completion import CompletionItem
 
 from orch_core import plugins
 from orch_core.cli.help_groups import ALL, help_all_option, write_groups
-from orch_runtime.frontend.options import required_plugins
+from orch_runtime.frontend.options import required_plugins, typed_secrets
 from orch_runtime.frontend.options.flag_declaration import Group
 from orch_runtime.frontend.options.flag_lists import help_groups
 from orch_runtime.frontend.options.network_options import TOKEN_FILE
@@ -27,6 +27,15 @@ class JobCommand(click.Command):
     def __init__(self, name: str, **more: Any) -> None:
         super().__init__(name, **more)
         help_all_option(self)
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        """Parse `args` without their secrets, so that no message or stored command can repeat one."""
+        concealed = typed_secrets.conceal_command(args)
+        if concealed != args and parent is not None and (typed := parent.find_root().obj):
+            parent.find_root().obj = (*typed[: -len(args)], *concealed)
+        return super().make_context(info_name, concealed, parent, **extra)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         remaining = super().parse_args(ctx, args)

@@ -1,7 +1,8 @@
 """The environment variables that the options `--env` and `--secret` pass to a job.
 
 For `--env`, the names and values are stored in the job's settings when a run starts. For `--secret`, only the names are
-stored. Each process that starts agents or workers reads the secret values from its own environment.
+stored. Each process that starts agents or workers reads the secret values from its own environment. The same holds for
+a secret that is part of an argument or of a value of `--env`.
 """
 
 import os
@@ -13,23 +14,28 @@ from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
+from orch_runtime.frontend.options import typed_secrets
 from orch_runtime.frontend.options.flag_lists import names_where
 from orch_runtime.frontend.options.run_checks import refuse
 from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.variable_checks import NAME, literals
+from orch_runtime.local import known_secrets
 from orch_runtime.mode_traits import traits_of
 
 #: The variables that orch sets or removes for a job's processes.
 OF_ORCH = re.compile(
-    r"ORCH_(HOME|JOB|TOKEN|MACHINE|WORKER|COORDINATORS|SUBMITTED_FROM)|(LOCAL_|GROUP_)?RANK|(LOCAL_)?WORLD_SIZE"
-    r"|MASTER_(ADDR|PORT)"
+    r"ORCH_(HOME|JOB|TOKEN|SECRETS|MACHINE|WORKER|COORDINATORS|SUBMITTED_FROM)|(LOCAL_|GROUP_)?RANK"
+    r"|(LOCAL_)?WORLD_SIZE|MASTER_(ADDR|PORT)"
 )
+#: The options whose values may hold secrets, because their readers resolve references.
+MAY_HOLD_SECRETS = ("--env", "--notify", "--observer-opt")
 
 
 def with_variables(spec: JobSpec, given: Mapping[str, Any]) -> JobSpec:
     """Return `spec` with the environment variables that `--env` and `--secret` pass to the job.
 
-    Raises a usage error if one of the named variables is not set.
+    The result has references in place of secrets. Raises a usage error if one of the named variables is not set, or if
+    an option in `given` holds a secret that orch would have to store.
     """
     texts = given.get("env", ())
     named = given.get("secret", ())
@@ -43,7 +49,21 @@ def with_variables(spec: JobSpec, given: Mapping[str, Any]) -> JobSpec:
         _check(name, variables.get(name, os.environ.get(name, "")))
     if "PYTHONHASHSEED" in variables and traits_of(spec.mode).uses_protocol:
         refuse("orch derives PYTHONHASHSEED from the job's seed: give --seed instead")
-    return replace(spec, variables=variables, secrets=tuple(secrets))
+    known_secrets.declare(secrets)
+    _refuse_stored_secrets(given)
+    args = typed_secrets.conceal(spec.args)
+    variables = dict(zip(variables, typed_secrets.conceal([*variables.values()]), strict=True))
+    of_observers = typed_secrets.conceal([*given.get("notify", ()), *given.get("observer_opt", ())])
+    referenced = typed_secrets.referenced([*args, *variables.values(), *of_observers, spec.mode_settings])
+    secrets += [name for name in referenced if name not in secrets]
+    known_secrets.declare(secrets)
+    variables = {name: value for name, value in variables.items() if name not in secrets}
+    return replace(spec, args=args, variables=variables, secrets=tuple(secrets))
+
+
+def values_of(spec: JobSpec) -> dict[str, str]:
+    """Return the variables that `--env` sets for a job, with their secrets. Raises MissingSecret."""
+    return _revealed(spec.variables)
 
 
 def require_secrets(spec: JobSpec, advice: str) -> None:
@@ -62,18 +82,39 @@ def exported(texts: Sequence[str]) -> Iterator[None]:
     """Set the variables given as `--env NAME=VALUE` in this process for the duration of a `with` block.
 
     The checks before a job starts need them, because they may select the GPUs or the server that stores checkpoints.
+    A variable that has turned out to be a secret stays set, because the job has it nowhere else.
     """
-    values = literals(texts)
+    typed_secrets.adopt_variables(texts)
+    values = _revealed(literals(texts))
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)
     try:
         yield
     finally:
         for name, value in before.items():
+            if known_secrets.is_declared(name):
+                continue
             if value is None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
+
+def _revealed(variables: Mapping[str, str]) -> dict[str, str]:
+    secrets = known_secrets.current()
+    return {name: secrets.reveal(value) for name, value in variables.items()}
+
+
+def _refuse_stored_secrets(given: Mapping[str, Any]) -> None:
+    for flag in FLAGS.values():
+        if flag.name not in MAY_HOLD_SECRETS and (value := given.get(flag.key)):
+            [text] = typed_secrets.conceal([str(value)], with_weak=False)
+            if found := known_secrets.REFERENCE.search(text):
+                is_login = found["form"] == "login"
+                refuse(
+                    f"{flag.name} holds {'the login of a URL' if is_login else 'the value of ' + found['name']}, which "
+                    f"orch would have to store: pass credentials in environment variables, with --secret NAME"
+                )
 
 
 def _expand(option: str, names: Iterable[str]) -> list[str]:

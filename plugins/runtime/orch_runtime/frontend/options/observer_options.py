@@ -5,9 +5,10 @@ from typing import Any
 
 from orch_core import plugins
 from orch_core.contracts import codec
+from orch_runtime.frontend.options import typed_secrets
 from orch_runtime.frontend.options.run_checks import refuse
 from orch_runtime.frontend.options.secret_values import refuse_placeholders
-from orch_runtime.observers.settings import STALL_AFTER_S, ObserverSettings
+from orch_runtime.observers.settings import STALL_AFTER_S, ObserverSettings, revealed
 
 
 def read_observers(given: Mapping[str, Any]) -> str:
@@ -18,8 +19,8 @@ def read_observers(given: Mapping[str, Any]) -> str:
     refuse_placeholders(given)
     stall_after_s = given.get("stall_after", STALL_AFTER_S)
     options: dict[str, dict[str, str]] = {name: {} for name in given.get("observer", ())}
-    urls = given.get("notify", ())
-    pairs = given.get("observer_opt", ())
+    urls = typed_secrets.conceal(given.get("notify", ()))
+    pairs = typed_secrets.conceal(given.get("observer_opt", ()))
     for pair in pairs:
         key, equals, value = pair.partition("=")
         name, _, key = key.rpartition(".")
@@ -31,5 +32,5 @@ def read_observers(given: Mapping[str, Any]) -> str:
     if urls:
         options["notify"] = {"urls": "\n".join(dict.fromkeys(urls))}
     for name, values in options.items():
-        plugins.installed().make_observer(name, values)
+        plugins.installed().make_observer(name, revealed(values))
     return codec.encode(ObserverSettings(options, stall_after_s)).decode() if options else ""

@@ -22,6 +22,7 @@ from orch_runtime.frontend.options import (
     required_plugins,
     resumed_job,
     thread_options,
+    typed_secrets,
 )
 from orch_runtime.frontend.options.command_line import Split, script_words
 from orch_runtime.frontend.options.file_options import FileOptions
@@ -62,7 +63,9 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
     file = FileOptions(tables, environment | given, switched_off)
 
     known = without(combined(*(table.options for table in tables), given), switched_off)
+    typed_secrets.declare(known.get("--secret", ()), known.get("--env", ()))
     with required_plugins.reporting_all_missing(known), job_variables.exported(known.get("--env", ())):
+        split = replace(split, args=typed_secrets.conceal(split.args))  # as the job to resume has recorded them
         selectors, resumed = _search(file, values, split)
     selected = values.updated(selectors)
     earlier = _submission(selected, split)

@@ -37,6 +37,7 @@ from orch_runtime.frontend.output.repeated_tracebacks import RepeatedTracebacks
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.host_summary import slot_ranges
+from orch_runtime.local import known_secrets
 from orch_runtime.local.priority import lower_priority
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.time_estimate import remaining_s
@@ -120,8 +121,9 @@ class Display:
                 self._work.notify()
 
     def announce(self, sentence: str) -> None:
+        line = _one_line(known_secrets.redact(sentence))
         with self._work:
-            self._messages.append(_one_line(sentence))
+            self._messages.append(line)
             self._work.notify()
 
     def offer(self, lines: Sequence[str]) -> bool:

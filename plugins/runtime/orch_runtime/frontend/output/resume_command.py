@@ -6,6 +6,7 @@ import shutil
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -15,9 +16,10 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
-from orch_runtime.frontend.options import option_table, recorded_options
+from orch_runtime.frontend.options import option_table, recorded_options, typed_secrets
 from orch_runtime.frontend.options.command_line import script_words, split_own
 from orch_runtime.frontend.options.flag_lists import ways_to_resume
+from orch_runtime.frontend.options.job_variables import MAY_HOLD_SECRETS
 from orch_runtime.frontend.options.run_flags import FLAGS
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.secret_values import hide_secrets
@@ -34,11 +36,13 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
     The arguments name the job with `--job`, because the user may start other jobs of the same script in the meantime.
     Options from a configuration file become explicit arguments, because the file may be changed or deleted.
     """
-    if traits_of(options.asked.mode).script_saves:
-        return as_typed()  # the script finds its own checkpoint
     spec = options.asked
+    if traits_of(spec.mode).script_saves:  # the script finds its own checkpoint
+        typed = as_typed()
+        args_start = len(typed) - len(spec.args)
+        return (*_concealed(typed[:args_start]), *typed_secrets.conceal(typed[args_start:]))
     script = script_words(spec.script, spec.args, module=spec.module, wrapper=spec.wrapper)
-    orch_args = tuple(_without((*options.implied, *options.typed), [*ways_to_resume(), "--job"]))
+    orch_args = tuple(_without(_concealed((*options.implied, *options.typed)), [*ways_to_resume(), "--job"]))
     if options.has_config:
         orch_args = ("--config", "off", *_without(orch_args, ["--config", "--profile"]))
     return (subcommand, RESUME, "--job", job, *orch_args, *script)
@@ -173,6 +177,14 @@ def attaching(job: JobFile) -> str:
     The command restarts the job's agent on this host.
     """
     return typed(job) if job.spec.cluster is None else f"orch attach --job {job.job}"  # earlier releases stored less
+
+
+def _concealed(words: Sequence[str]) -> list[str]:
+    """Return orch's own options `words` with references in place of secrets, also those from `orch.toml`."""
+    return [
+        typed_secrets.conceal([word], with_weak=option in MAY_HOLD_SECRETS or word.startswith(MAY_HOLD_SECRETS))[0]
+        for option, word in pairwise(["", *words])
+    ]
 
 
 def _without(words: Sequence[str], names: Collection[str]) -> Iterator[str]:

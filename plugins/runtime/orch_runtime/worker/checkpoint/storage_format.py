@@ -41,6 +41,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from math import prod
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -56,6 +57,7 @@ from orch_runtime.checkpoints.tensors import pieces as pieces_of
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
 from orch_runtime.dataplane.tensors.side_stream import SideStream, moment
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.local.known_secrets import MissingSecret
 from orch_runtime.protocol.checkpoint.manifest_types import (
     DraftManifest,
     Manifest,
@@ -71,7 +73,7 @@ from orch_runtime.worker.checkpoint.checkpoint_part import Part
 from orch_runtime.worker.checkpoint.local_layout import LocalLayout, box_of, sharded_like
 from orch_runtime.worker.checkpoint.stored_blocks import StoredBlocks
 from orch_runtime.worker.sharded import local_shards
-from orch_runtime.worker.state import tensor_pieces
+from orch_runtime.worker.state import stored_secrets, tensor_pieces
 from orch_runtime.worker.state.owned_optimizer_state import merge_optimizer_state
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.tensorfile import meant, parse, pieces
@@ -86,7 +88,7 @@ logger = logging.getLogger(__name__)
 
 
 class OtherModel(ConfigurationError):
-    """The error for an intact checkpoint whose parameters do not fit the script's."""
+    """The error for an intact checkpoint that the script cannot use, as when its parameters do not fit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -271,7 +273,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
     }
     has_objects = _has_objects(part.writers) and not (part.rank or part.extra)
     if has_objects and part.manifest["header"]["state"].get("mine"):
-        row["described"] = {"header": part.manifest["header"], "tensors": part.manifest["tensors"]}
+        row["described"] = {"header": _stored_header(part), "tensors": part.manifest["tensors"]}
     if part.spare:
         row["spare"] = [*part.spare]
     if part.blocks or part.changes:
@@ -290,6 +292,11 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
         running += [crc] if size % PIECE else []
         row |= {"offsets": part.offsets, "header_bytes": len(header), "block_bytes": PIECE, "running_crc32": running}
     store.put(f"{stem if part.extra else part.stem}.json", json.dumps(row).encode())
+
+
+def _stored_header(part: Part) -> dict[str, Any]:
+    """Return the description of the state for a checkpoint's manifest, with references in place of secrets."""
+    return stored_secrets.in_snapshot(part.manifest["header"], stored_secrets.concealing())
 
 
 def _index_blocks(row: PartRow, part: Part, crc_at: Mapping[int, int]) -> None:
@@ -393,6 +400,7 @@ def complete(store: CheckpointStore, part: Part) -> Manifest:
     manifest: Manifest = {
         manifests.LAST: part.last,
         **part.manifest,  # type: ignore[typeddict-item]  # mypy wants the optional keys, too
+        "header": _stored_header(part),
         "written_at": time.time(),
         "parts": rows,
     }
@@ -446,9 +454,13 @@ def load(
     it. An older checkpoint would not help there, because it uses the same damaged file.
 
     Raises MalformedMessage if the checkpoint is damaged, KeyError if it has no manifest, and OtherModel if its
-    parameters do not fit the script's. Errors of the store propagate.
+    parameters do not fit the script's or a secret in its state is missing. Errors of the store propagate.
     """
     manifest = manifests.read(store, name)
+    try:
+        header = stored_secrets.in_snapshot(manifest["header"], stored_secrets.revealing())
+    except MissingSecret as error:
+        raise OtherModel(f"a saved variable holds a secret; {error}") from error
     rows = manifest["parts"]
     like = dict[int, Tensor]()
     borrowed = BorrowedWeights(store)
@@ -462,7 +474,7 @@ def load(
         for row in rows
         for header, keys in row.get("shards", ())
     }
-    blob = Blob(manifest["header"], [tensors[key] for key in manifest["tensors"]])
+    blob = Blob(header, [tensors[key] for key in manifest["tensors"]])
     model = {
         key.removeprefix(manifests.WEIGHTS): tensors[key]
         for key in manifest["tensors"]

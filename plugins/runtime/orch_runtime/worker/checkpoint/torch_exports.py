@@ -2,7 +2,7 @@
 
 Both contain `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`. If the job does not have exactly one model,
 a list `models` replaces `model`, and the same goes for optimizers. `others` has the script's other saved objects,
-except for values that `torch.load(weights_only=True)` would refuse.
+except for values that `torch.load(weights_only=True)` would refuse. Secrets stay references.
 
 A table whose rows were divided among the workers is exported as an ordinary weight of its model. Its optimizer state is
 under the additional key `tables`, and also in the state of its optimizer if that is of the table's kind.
@@ -31,8 +31,10 @@ from orch_runtime.checkpoints import block_index, tensors
 from orch_runtime.checkpoints.manifests import SCALES, WEIGHTS, global_step
 from orch_runtime.checkpoints.verified_reads import OnProgress
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.local import known_secrets
 from orch_runtime.local.parameter_names import exported
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
+from orch_runtime.worker.state import stored_secrets
 from orch_runtime.worker.state.owned_optimizer_state import merge_optimizer_state
 from orch_runtime.worker.state.packing import unpack
 from orch_runtime.worker.state.tensorfile import meant
@@ -81,7 +83,8 @@ def state_of(manifest: Manifest, found: Mapping[str, Tensor], *, by_name: bool =
     """
     tensor_count = manifest["header"]["own"]
     state_tensors = [found[key] for key in manifest["tensors"][:tensor_count]]
-    whole = merge_optimizer_state(Blob(manifest["header"]["state"], state_tensors), manifest, found)
+    header = stored_secrets.in_state(manifest["header"]["state"], known_secrets.current().redact)
+    whole = merge_optimizer_state(Blob(header, state_tensors), manifest, found)
     state = whole.header
     state_tensors = list(whole.tensors)
     labels = _labels(manifest) if by_name else None

@@ -17,6 +17,7 @@ from orch_core.contracts.errors import BadStep, ConfigurationError, NeedsTorchru
 from orch_core.contracts.ids import GlobalStep, Shard, process_name
 from orch_core.filesystem import write_atomically
 from orch_runtime.local import local_ranks
+from orch_runtime.local.known_secrets import redact
 from orch_runtime.local.own_code import is_orch_file, is_orch_module
 from orch_runtime.worker.data.loader_process import IN_LOADER_PROCESS
 from orch_runtime.worker.failures import refusals
@@ -142,7 +143,10 @@ def _hints_for_none(error: BaseException) -> Iterator[str]:
 
 
 def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings, at: float) -> Failure:
-    """Build the failure report for an exception, to be sent to the leader and written to a file."""
+    """Build the failure report for an exception, to be sent to the leader and written to a file.
+
+    The report has no secrets.
+    """
     message = _sentence(error)
     if isinstance(error, BadStep):  # no line of the script is to blame
         step = GlobalStep(error.step)
@@ -154,8 +158,8 @@ def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings,
     return Failure(
         worker=setting.worker,
         kind=_kind(error),
-        message=message,
-        traceback=_script_line(error) if _kind(error) in WITHOUT_TRACEBACK else user_traceback(error),
+        message=redact(message),
+        traceback=redact(_script_line(error) if _kind(error) in WITHOUT_TRACEBACK else user_traceback(error)),
         step=where.step,
         shard=where.shard,
         samples=where.samples,
@@ -249,7 +253,7 @@ def _kind(error: BaseException) -> str:
 def _sentence(error: BaseException) -> str:
     if isinstance(error, SystemExit):
         return f"the script ended itself: sys.exit({error.code!r})"
-    text = str(error).strip().splitlines()
+    text = redact(str(error)).strip().splitlines()  # a secret may have several lines
     if is_orch_module(type(error).__module__):
         return text[0] if text else type(error).__name__
     return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__

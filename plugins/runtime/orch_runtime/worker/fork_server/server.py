@@ -86,6 +86,7 @@ def main(argv: Sequence[str]) -> WorkerRequest:
         os.execve(sys.executable, command, environment)
 
     with contextlib.suppress(OrchError):  # each worker will report it
+        target = script_loader.revealed(target)
         script_loader.pin(target)
     script = _script_of(target)
     _show_arguments(target, script[0] if script else "")

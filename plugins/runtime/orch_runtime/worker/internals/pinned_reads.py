@@ -24,6 +24,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from orch_runtime.local import known_secrets
 from orch_runtime.local.own_code import PREFIX, is_installed_file
 from orch_runtime.local.setup_files import LIVE, TRAINED, WRITTEN, SetupFiles, SetupOrders, differs
 from orch_runtime.patch_registry import Patch
@@ -139,6 +140,9 @@ class PinnedReads:
         except OSError:  # the script gets this error from its own call
             return None
         if SECRET_TEXT.search(data):
+            return None
+        if known_secrets.redact(text := data.decode(errors="replace")) != text:
+            self._report(f"{path} holds a secret and is therefore not pinned, so do not edit it while the job runs")
             return None
         if self._orders.stored_at < status.st_mtime < self._began_at:
             self._report(f"{path} was changed after the job's start and before it was pinned; it is read as it is now")

@@ -307,6 +307,13 @@ def decode(sent: Tensor) -> Values:
     return _unpacked(bytes_of(tensors.pop(_PLAIN)) if _PLAIN in tensors else b"", tensors)
 
 
+def rewritten(sent: bytes, change: Callable[[Any], Any]) -> bytes:
+    """Return `sent`, the bytes of a result of :func:`encode`, with `change` applied to each packed value in it."""
+    tensors = tensorfile.parse(memoryview(bytearray(sent)))
+    named = [[name, change(packed)] for name, packed in json.loads(bytes(bytes_of(tensors.pop(_PLAIN))))]
+    return b"".join(tensorfile.pieces({_PLAIN: _joined([json.dumps(named).encode()]), **tensors}))
+
+
 def _packed(values: Values, call: str = "") -> tuple[bytes, dict[str, Tensor]]:
     """Serialize `values` into a pair: JSON bytes, and a dict of the CPU tensors that the JSON refers to."""
     packer = Packer()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.local import code_archive, script_location, setup_files
+from orch_runtime.local import code_archive, known_secrets, script_location, setup_files
 from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.internals import pinned_imports, pinned_reads
 
@@ -38,8 +38,10 @@ _replaced: list[types.ModuleType] = []  # their code is still running
 def program(argv: Sequence[str]) -> Program:
     """Set up the process as Python would for the script or module in `argv`, and return a function that runs it.
 
-    Raises ConfigurationError or SyntaxError.
+    The script gets the secrets that references in `argv` stand for. Raises ConfigurationError or SyntaxError.
     """
+    known_secrets.remember()
+    argv = revealed(argv)
     pin(argv, with_setup=True)
     _allow_full_temporary_folder()
     if len(argv) > 1 and argv[0] == "-m":
@@ -51,6 +53,11 @@ def program(argv: Sequence[str]) -> Program:
     for name in (script_location.VARIABLE, code_archive.VARIABLE, code_archive.VERSION_VARIABLE, setup_files.VARIABLE):
         os.environ.pop(name, None)  # they do not apply to jobs that the script starts
     return run
+
+
+def revealed(argv: Sequence[str]) -> list[str]:
+    """Return `argv` with its secrets, which command lines have only as references. Raises ConfigurationError."""
+    return [*map(known_secrets.current().reveal, argv)]
 
 
 def pin(argv: Sequence[str], *, with_setup: bool = False) -> None:

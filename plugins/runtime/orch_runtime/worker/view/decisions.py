@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar, cast
 
 from orch_core.timeouts import scaled
+from orch_runtime.local import known_secrets
 from orch_runtime.protocol.checkpoint.manifest_types import DecisionEntries, Manifest, RunMetadata
 from orch_runtime.protocol.leader.decisions import RUN_WARNING, WARNING, is_warning
 from orch_runtime.worker.process.settings import WorkerSettings
@@ -76,7 +77,7 @@ class Decisions:
 
         This includes values that a resumed job has inherited from its checkpoint.
         """
-        return json.loads(self._inherited["decisions"].get(name) or self._known.get(name, "null"))
+        return _decoded(self._inherited["decisions"].get(name) or self._known.get(name, "null"))
 
     def decide(self, name: str, value: T) -> T:
         """Agree with all workers on a value for `name`, and return it.
@@ -84,7 +85,7 @@ class Decisions:
         This worker proposes `value`, and the first proposal wins. The result is saved in checkpoints.
         """
         inherited = self._inherited["decisions"].get(name)
-        return self._settle(name, value) if inherited is None else cast(T, json.loads(inherited))
+        return self._settle(name, value) if inherited is None else cast(T, _decoded(inherited))
 
     def decide_at_first_start(self, name: str, value: T, earlier: T) -> T:
         """Agree with all workers on a permanent value for `name`, and return it.
@@ -137,7 +138,7 @@ class Decisions:
         # None stands for the earlier value, so that a large one is not in the cluster state twice.
         chosen = self.follow_main(name, None if proposal == earlier else proposal)
         result = earlier if chosen is None else chosen
-        self._handed_down[STATE_PREFIX + name] = json.dumps(result)
+        self._handed_down[STATE_PREFIX + name] = _encoded(result)
         return cast(T, result)
 
     def _earlier_value(self, name: str) -> Any:
@@ -147,12 +148,12 @@ class Decisions:
             if key == self._of_program(name):
                 break
             if key.startswith(PROGRAM_PREFIX) and key.endswith(f" {name}") and text != "null":
-                value = json.loads(text)
+                value = _decoded(text)
         return value
 
     def record(self, name: str, value: object) -> None:
         """Propose that all workers use `value` for `name`, and return without waiting for the leader's answer."""
-        self._bridge.add_decisions({name: json.dumps(value)}, are_final=False)
+        self._bridge.add_decisions({name: _encoded(value)}, are_final=False)
         if not self._is_local:
             self._bridge.wake()
 
@@ -162,6 +163,7 @@ class Decisions:
         The call waits a few seconds at most for the leader to store the warning. If `is_lasting` is true, a job that
         resumes from a later checkpoint inherits the warning.
         """
+        text = known_secrets.redact(text)
         name = (WARNING if is_lasting else RUN_WARNING) + text[:WARNING_LENGTH]
         if name in self._known or text in self._warned:
             return
@@ -193,7 +195,8 @@ class Decisions:
         self.record(name, value)
         if not self._is_local:
             self._bridge.wait_until(lambda: name in self._bridge.decided)
-        return cast(T, json.loads(self._known[name]))
+        decode = json.loads if name == SETUP else _decoded  # the inherited decisions go into checkpoints again
+        return cast(T, decode(self._known[name]))
 
     @functools.cached_property
     def _inherited(self) -> Mapping[str, Any]:
@@ -214,3 +217,12 @@ class Decisions:
         continues = manifest.get("args") == self._run_metadata["args"] and not goes_back
         inherited = before if continues else new | {"earlier_release": before["earlier_release"]}
         return self._settle(SETUP, inherited | {"is_resumed": True})
+
+
+def _encoded(value: object) -> str:
+    """Return a decision's `value` as JSON without secrets, such as the login in a checkpoint's URL."""
+    return known_secrets.inherited().conceal(json.dumps(value), with_weak=False)
+
+
+def _decoded(text: str) -> Any:
+    return json.loads(known_secrets.inherited().reveal(text))
