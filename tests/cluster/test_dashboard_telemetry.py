@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_core.contracts.errors import PluginError
 from orch_runtime.cluster.dashboard_telemetry import FILES, RECEIVER, send_to_dashboard, variables
 
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -23,10 +24,15 @@ def test_the_jobs_tls_certificates_are_used_only_for_telemetry_sent_to_the_dashb
 def test_telemetry_to_the_dashboard_bypasses_every_proxy_except_orch_proxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    receiver = f"http://{HOST}:1"
+    receiver = f"https://{HOST}:1"
     assert variables(receiver, tmp_path, TOKEN, {"no_proxy": "a,b"})["no_grpc_proxy"] == f"a,b,{HOST}"
     monkeypatch.setenv("ORCH_PROXY", "relay:3128")
     assert variables(receiver, tmp_path, TOKEN, {})["grpc_proxy"] == "http://relay:3128"
+
+
+def test_a_receiver_without_encryption_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(PluginError, match="without encryption"):
+        variables(f"http://{HOST}:1", tmp_path, TOKEN, {})
 
 
 def test_telemetry_export_to_the_dashboard_is_not_set_up_if_the_job_has_no_dashboard(

@@ -7,6 +7,7 @@ A failed delivery is retried, so a receiver may get a notification twice.
 """
 
 import asyncio
+import base64
 import contextlib
 import copy
 import json
@@ -18,9 +19,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from http import HTTPStatus
-from http.client import HTTPException
+from http.client import HTTPException, InvalidURL
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from tenacity import AsyncRetrying, retry_if_exception, stop_after_attempt, wait_exponential
 
@@ -224,8 +225,13 @@ def _log_loss(notification: Notification) -> None:
 
 async def _post(address: str, body: bytes) -> None:
     def post() -> None:
-        request = urllib.request.Request(address, body, {"Content-Type": "application/json"})
-        proxies: dict[str, str] | None = {} if is_loopback(urlsplit(address).hostname or "") else None  # {}: use none
+        url = urlsplit(address)
+        login, _, host = url.netloc.rpartition("@")
+        request = urllib.request.Request(url._replace(netloc=host).geturl(), body, {"Content-Type": "application/json"})
+        if login:  # urllib would take it for a part of the host's name
+            encoded = base64.b64encode(unquote_to_bytes(login if ":" in login else f"{login}:")).decode()
+            request.add_unredirected_header("Authorization", f"Basic {encoded}")
+        proxies: dict[str, str] | None = {} if is_loopback(url.hostname or "") else None  # {}: use none
         opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
         try:
             with opener.open(request, timeout=SEND_TIMEOUT_S) as response:  # the rule parser accepts only http(s) URLs
@@ -233,6 +239,8 @@ async def _post(address: str, body: bytes) -> None:
         except urllib.error.HTTPError as error:
             error.close()  # the error holds the connection open
             raise
+        except (InvalidURL, ValueError):  # their messages quote parts of the URL, which may be secret
+            raise ValueError("the webhook's URL is malformed: percent-encode its special characters") from None
 
     await asyncio.to_thread(post)
 

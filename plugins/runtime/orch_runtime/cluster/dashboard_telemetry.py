@@ -34,7 +34,6 @@ from orch_runtime.frontend.job_dashboard import OTLP, SIGNALS, DashboardInfo, se
 from orch_runtime.frontend.options.shared import DASHBOARD_HOST
 
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
-EXPOSED = "the dashboard plugin asks for the job's token without encryption, so others may read it: upgrade the plugin"
 
 
 @contextlib.contextmanager
@@ -103,24 +102,30 @@ def send_to_dashboard(folder: Path, token: str) -> bool:
     return bool(receiver)
 
 
+def check_receiver(receiver: str) -> None:
+    """Raise PluginError unless a dashboard's URL for telemetry from other hosts, `receiver`, uses TLS."""
+    if not receiver.startswith("https:"):
+        raise PluginError(
+            "the dashboard plugin would receive telemetry from other hosts without encryption: upgrade the plugin, or "
+            "leave out --dashboard"
+        )
+
+
 def variables(receiver: str, folder: Path, token: str, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the OpenTelemetry environment variables that send telemetry to the URL `receiver`.
 
-    An https receiver authenticates senders by certificate, so certificate files are written to `folder`. Dashboard
-    plugins of earlier releases use plain http, and get the job's `token` in a header instead.
+    The receiver authenticates senders by certificate, so certificates that are derived from the job's `token` are
+    written to `folder`. Raises PluginError for a receiver without TLS.
 
     If `environment` already sets a separate endpoint for one kind of telemetry, such as traces, that endpoint is kept.
     """
-    if receiver.startswith("https:"):
-        certificates = identity(token)
-        for name, text in zip(
-            FILES.values(), (certificates.authority, certificates.key, certificates.certificate), strict=True
-        ):
-            write_atomically(folder / name, text, mode=0o600)
-        credentials = {option: str(folder / name) for option, name in FILES.items()}
-    else:
-        print(f"orch: {EXPOSED}", file=sys.stderr)
-        credentials = {"HEADERS": f"authorization=Bearer%20{token}"}
+    check_receiver(receiver)
+    certificates = identity(token)
+    for name, text in zip(
+        FILES.values(), (certificates.authority, certificates.key, certificates.certificate), strict=True
+    ):
+        write_atomically(folder / name, text, mode=0o600)
+    credentials = {option: str(folder / name) for option, name in FILES.items()}
     per_signal = {
         f"{OTLP}{signal}_{option}": value
         for signal in SIGNALS

@@ -32,6 +32,7 @@ from orch_runtime.frontend.job_dashboard import ENDPOINT, show_dashboard
 from orch_runtime.frontend.options.job_variables import require_secrets
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.shared import DashboardOptions
+from orch_runtime.local import known_secrets
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 
@@ -49,7 +50,7 @@ class Messages:
 
     def announce(self, sentence: str) -> None:
         with contextlib.suppress(OSError):
-            os.write(2, f"{' '.join(sentence.split())}\n".encode(errors="replace"))
+            os.write(2, f"{' '.join(known_secrets.redact(sentence).split())}\n".encode(errors="replace"))
 
     def offer(self, lines: Sequence[str]) -> bool:
         for line in lines:
@@ -194,7 +195,7 @@ def _forget_inherited_helper() -> None:
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
     from orch_runtime.cluster.cluster_agent import Duties
-    from orch_runtime.cluster.dashboard_telemetry import duty_of_submitter
+    from orch_runtime.cluster.dashboard_telemetry import check_receiver, duty_of_submitter
     from orch_runtime.cluster.submit.submit_agent import SubmitAgent
     from orch_runtime.frontend.output.final_state import Role
     from orch_runtime.rpc.submit_host_store import VARIABLE
@@ -211,7 +212,8 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
     ):
         is_watched &= bool(shown.receiver_for_hosts) or job.spec.telemetry == "otlp"  # leave other exporters alone
         if is_watched:  # without a receiver, remote agents must not export to the default one
-            address = shown.receiver_for_hosts
+            if address := shown.receiver_for_hosts:
+                check_receiver(address)
             environment |= {launcher_factory.RECEIVER: address} if address else {"OTEL_SDK_DISABLED": "true"}
         for word in (*words, *shown.words):
             display.announce(word)
