@@ -39,7 +39,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
     monkeypatch.setattr(board.job, "run_command", order)
     app = Guard(create_app(board), Tokens(TOKEN))
-    yield schemathesis.openapi.from_asgi("/api/openapi.json", app)
+    yield schemathesis.openapi.from_asgi(f"/api/openapi.json?token={TOKEN}", app)
     asgi._shutdown()  # otherwise its event loop, which has sockets, runs until the process exits
     board.history.close()
 
