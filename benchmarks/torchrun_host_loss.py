@@ -43,7 +43,7 @@ class Command(Launched):
         conf = "last_call_timeout=600,keep_alive_interval=1,keep_alive_max_attempt=2"
         meeting = ("--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-conf", conf)
         script = (str(kills.WORKLOADS / "torchrun_training.py"), "snapshot.pt", "10")
-        self._launch("torchrun", "--job", JOB, "--nnodes", nodes, *meeting, *script)
+        self._launch("torchrun", "--job", JOB, "--nnodes", nodes, "--max-restarts", "1000", *meeting, *script)
 
 
 def losses(nodes: str) -> dict[str, Any]:

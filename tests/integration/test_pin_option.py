@@ -42,7 +42,7 @@ def seen_after_an_edit(folder, script, words):
 
 @pytest.mark.parametrize(("pin", "seen"), [("all", "1 1"), ("code", "1 22"), ("none", "22 22")])
 def test_the_option_that_pins_file_contents_decides_which_edits_a_restarted_torchrun_worker_sees(tmp_path, pin, seen):
-    assert seen_after_an_edit(tmp_path, SCRIPT, f"torchrun --pin {pin} train.py") == seen
+    assert seen_after_an_edit(tmp_path, SCRIPT, f"torchrun --max-restarts 1 --pin {pin} train.py") == seen
 
 
 def test_a_resumed_job_keeps_its_setting_for_pinning_file_contents_unless_a_flag_overrides_it(tmp_path):

@@ -97,6 +97,7 @@ class SaveReport:
 
     serial: int = 0  # grows with each change
     can_save: bool = False  # the script takes part in votes
+    can_resume: bool = False  # the script has voted, or has imported a framework that `--autosave` covers
     is_parked: bool = False  # the ranks make no further step, and wait to be killed
     attempts: int = 0  # to save
     request: int = 0  # the newest `ClusterState.save` for which an attempt was made

@@ -10,6 +10,10 @@ MODE = "torchrun"
 STDOUT, STDERR = 1, 2  # the bits of `--redirects` and `--tee`, which are also the file descriptors
 SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
 REPORTING_S = 1.0
+HOW_TO_RESTART = (
+    "to get restarts, add --max-restarts N if the script loads its checkpoint by itself, --restart-args if it needs a "
+    "flag for that, or --autosave DIR if it uses transformers' Trainer"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +23,7 @@ class Settings:
     processes: int = 1  # per host
     min_hosts: int = 1
     max_hosts: int = 1
-    restart_limit: int | None = None  # `--max-restarts`, for the whole job; None: orch's rule
+    restart_limit: int | None = None  # `--max-restarts`, for the whole job; None: see `leader.restart_limit`
     run_id: str = "none"
     role: str = "default"
     node_rank: int | None = None  # None: the leader orders the hosts
@@ -41,6 +45,11 @@ class Settings:
     restart_args: tuple[str, ...] = ()  # with their placeholders
     earlier_runs: tuple[tuple[float, float], ...] = ()  # the starts and ends of the runs that `restart_args` resume
 
+    @property
+    def asks_for_restarts(self) -> bool:
+        """Whether the user has declared that the script can resume, or has provided for that."""
+        return bool(self.restart_limit or self.restart_args or self.autosave)
+
     def encode(self) -> str:
         """Return the value for `JobSpec.mode_settings`."""
         return codec.encode(self).decode()
@@ -49,6 +58,13 @@ class Settings:
 def settings_of(spec: JobSpec) -> Settings:
     """Return the settings that a job's spec carries."""
     return _decode(spec.mode_settings)
+
+
+def scratch_advice(settings: Settings) -> str:
+    """Return the remedy for a script that has not resumed after a restart."""
+    if settings.restart_args:
+        return "check that the script loads the checkpoint that --restart-args names"
+    return "make it load its checkpoint, or give its flag for that as in --restart-args '--resume {newest:out/*.pt}'"
 
 
 def reporting_s(grace_s: float) -> float:

@@ -58,6 +58,7 @@ class Inheritance:
     """The facts about earlier generations that a generation needs for its saves."""
 
     crashes: int = 0
+    can_resume: bool = False  # see `SaveReport`
     newest_save: str = ""  # this and the following fields: see `SaveReport`
     sizes: tuple[int, ...] = ()
     plan: str = ""
@@ -76,6 +77,7 @@ class Generation:
     completed: tuple[AgentId, ...] = ()  # the members whose processes have all completed the script
     first_step: int | None = None  # the job's step at which it began; None until it has made a step
     is_estimate: bool = False  # `first_step` is unknown, so its steps count from 0
+    steps_behind: int = 0  # if it has begun from scratch: its steps until it has caught up with all earlier ones
     is_stall_reported: bool = False
     cut_short: str = ""  # a message that names processes which ranks had left running, and which were killed
     silent: tuple[AgentId, ...] = ()  # the members whose agents do not report, although their ranks may be training
@@ -83,6 +85,7 @@ class Generation:
     slow_s: float = 0.0  # the idle time in its newest event `slow`
     inherited: Inheritance = Inheritance()
     saves: SaveReport = field(default_factory=SaveReport)  # the newest one that the leader has recorded
+    is_spare_reported: bool = False  # the user knows that the job does not restart to use further hosts
     awaits_resize: bool = False  # the ranks are asked to save, so that the job can continue on other hosts
     restart_args: tuple[str, ...] = ()  # follow the script's own arguments
     warning_signal: int = 0  # the number of a SIGUSR1 or SIGUSR2 that the agents pass on to its ranks
@@ -93,7 +96,13 @@ class Generation:
         old = self.inherited
         new = self.saves
         crashes = old.crashes + (self.ending is not None and self.ending.cause.is_failure)
-        return Inheritance(crashes, new.name or old.newest_save, new.sizes or old.sizes, new.plan or old.plan)
+        return Inheritance(
+            crashes=crashes,
+            can_resume=old.can_resume or new.can_resume,
+            newest_save=new.name or old.newest_save,
+            sizes=new.sizes or old.sizes,
+            plan=new.plan or old.plan,
+        )
 
     @property
     def needed(self) -> tuple[Member, ...]:
@@ -147,11 +156,18 @@ class JobState:
     spare_since: float | None = None  # since when more hosts could be used, but fewer than are wanted
     interruption: Interruption | None = None
     first_steps: tuple[tuple[int, int], ...] = ()  # (generation, `first_step`) of the first and of the newest ones
+    furthest: int = 0  # an upper bound of the step that generations before the newest one with a step have reached
+    unknown_base: int = 0  # an upper bound of the step at which that newest one began, if its steps count from 0
     trained_size: int = 0  # the number of ranks in the newest generation that has made a step
     unsaved_steps: int = 0  # of that generation, once it is over; only with `--autosave`
     search: Search | None = None  # this and the following fields: see `leader.restart_path`
     match: Match | None = None  # of the newest generation
     suspects: tuple[Match, ...] = ()
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether the script has shown that autosave resumes it."""
+        return self.generation is not None and self.generation.passed_on.can_resume
 
     def allows(self, size: int) -> bool:
         """Return whether a generation may have `size` ranks. With `--autosave` they must keep the global batch."""

@@ -19,6 +19,7 @@ from orch_torchrun.state import state_of
 
 TICK_S, GIVE_UP_S = 0.25, 60.0
 BAD = ("ValueError: bad", 'File "train.py", line 7, in main')
+RESUME = ("--resume",)
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer"
 
 
@@ -182,7 +183,7 @@ class Job:
         """Save if an agent has asked for it, and return whether the ranks are parked."""
         agents, steps = [agent for agent, _ in running], running[0][0].ranks[running[0][1]].steps
         old, vote, request = agents[0].saves, max(one.vote for one in agents), max(one.request for one in agents)
-        new = replace(old, can_save=True, first_step=step - steps, sizes=self.sizes)
+        new = replace(old, can_save=True, can_resume=True, first_step=step - steps, sizes=self.sizes)
         if self.sizes and len(running) not in self.sizes:
             new = replace(old, sizes=self.sizes, is_parked=True)
         elif (vote or request > old.request) and not old.is_parked:
@@ -288,7 +289,8 @@ class Job:
 
 
 def started(hosts="ab", *, low=None, high=None, processes=2, steps=40, every=10, seed=0, lag=0.0, **settings):
-    """Return a job whose first generation has begun on the named hosts."""
+    """Return a job whose first generation has begun on the named hosts. By default, its script resumes with a flag."""
+    settings.setdefault("restart_args", () if "autosave" in settings else RESUME)
     high = high or len(hosts)
     job = Job(Settings(processes, low or high, high, **settings), seed=seed, steps=steps, every=every, lag=lag)
     for name in hosts:

@@ -7,7 +7,7 @@ import pytest
 from orch_core.contracts.cluster_state import Failure
 from orch_torchrun.settings import Settings
 from orch_torchrun.state import state_of
-from simulated_job import BAD, Job, started
+from simulated_job import BAD, RESUME, Job, started
 
 ECC = ("RuntimeError: CUDA error: uncorrectable ECC error encountered", 'File "train.py", line 9, in main')
 ROOM_FOR_TWO = pytest.mark.parametrize("high", [2, 3], ids=["spare", "elastic"])
@@ -117,7 +117,7 @@ def test_a_job_grows_when_the_user_restores_a_host():
 
 @pytest.mark.parametrize(("node_rank", "status"), [(1, "finished"), (0, "failed")])
 def test_a_spare_with_a_node_rank_replaces_only_a_host_whose_place_it_can_take(node_rank, status):
-    job = Job(Settings(1, 2, 2))
+    job = Job(Settings(1, 2, 2, restart_args=RESUME))
     for name, rank in (("a", 0), ("b", 1), ("c", node_rank)):
         job.add(name, rank)
     job.agents["b"].raises = ECC

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from orch_testing.netns import Hosts, why_not
-from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, Here, ask
+from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, RESTARTS, Command, Here, ask
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
 
@@ -30,7 +30,7 @@ def kill_rank(job, rank, view):
 @pytest.mark.thorough
 def test_an_incident_names_only_the_rank_that_died_and_repeated_deaths_raise_an_alert(tmp_path):
     with Command(Here(), tmp_path) as job:
-        job.begin("--nproc-per-node", "2", "--max-restarts", "9", "--dashboard", "--dashboard-port", "0", DDP, *FOREVER)
+        job.begin("--nproc-per-node", "2", RESTARTS, "--dashboard", "--dashboard-port", "0", DDP, *FOREVER)
         for view in (1, 2, 3):
             kill_rank(job, 1, view)
         job.until(lambda: ("ViewChurn", None) in fired(job))
@@ -42,7 +42,9 @@ def test_an_incident_names_only_the_rank_that_died_and_repeated_deaths_raise_an_
 @pytest.mark.thorough
 def test_a_slow_rank_raises_an_alert_and_a_restart_raises_none(tmp_path):
     with Command(Here(), tmp_path) as job:
-        job.begin("--nproc-per-node", "2", "--dashboard", "--dashboard-port", "0", DDP, *FOREVER, "--slow", "1")
+        job.begin(
+            "--nproc-per-node", "2", RESTARTS, "--dashboard", "--dashboard-port", "0", DDP, *FOREVER, "--slow", "1"
+        )
         kill_rank(job, 0, view=1)
         job.until(lambda: fired(job))
         assert fired(job) == {("Straggler", "w1.2")}
@@ -54,7 +56,7 @@ def test_a_slow_rank_raises_an_alert_and_a_restart_raises_none(tmp_path):
 def test_a_job_that_waits_for_a_host_raises_an_alert(tmp_path):
     with Hosts("ab") as hosts, contextlib.ExitStack() as stack:
         first, second = (stack.enter_context(Command(host, tmp_path, os.environ | IN_NAMESPACES)) for host in hosts)
-        flags = ("--nnodes", "2", "--master-addr", hosts["a"].address)
+        flags = (RESTARTS, "--nnodes", "2", "--master-addr", hosts["a"].address)
         first.begin(*flags, "--node-rank", "0", "--dashboard", DDP, *FOREVER)
         second.begin(*flags, "--node-rank", "1", DDP, *FOREVER)
         first.wait_for_steps(2)

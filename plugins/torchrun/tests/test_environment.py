@@ -87,5 +87,5 @@ def test_on_two_hosts_with_different_commands_the_environment_is_torchruns(tmp_p
             ]
             outputs = [command.communicate(timeout=PATIENCE_S)[0] for command in commands]
             assert [command.returncode for command in commands] == [0, 0], outputs
-    differing = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_MAX_RESTARTS"}
+    differing = {"MASTER_PORT", "TORCHELASTIC_ERROR_FILE"}
     assert_same(facts(tmp_path / "ours"), facts(tmp_path / "theirs"), 3, differing=differing)

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.frameworks import DEATHS, reference, result_in
-from torchrun_jobs import OURS, run, summary
+from torchrun_jobs import OURS, RESTARTS, run, summary
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 
 SCRIPTS = Path(__file__).parent / "framework_scripts"
-FLAGS = ("--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--coordinators=1")
+FLAGS = ("--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--coordinators=1", RESTARTS)
 KILLS = "1@6,0@10"  # rank@step; the scripts save after steps 4, 8 and 12
 
 

@@ -6,14 +6,14 @@ import signal
 import pytest
 
 from tests.support.small_disk import fill, small_disk
-from torchrun_jobs import DDP, PATIENCE_S, Command, Here
+from torchrun_jobs import DDP, PATIENCE_S, RESTARTS, Command, Here
 
 pytestmark = [pytest.mark.live, pytest.mark.thorough, pytest.mark.timeout(PATIENCE_S)]
 
 
 def test_ranks_are_restarted_on_a_full_disk(tmp_path):
     with small_disk(tmp_path / ".orch") as disk, Command(Here, tmp_path) as job:
-        job.begin(DDP, "--until", "end")
+        job.begin(RESTARTS, DDP, "--until", "end")
         pid = job.wait_for_steps(1)["workers"][0]["pid"]
         fill(disk)
         os.kill(pid, signal.SIGKILL)

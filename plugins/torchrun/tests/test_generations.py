@@ -144,8 +144,7 @@ def test_a_script_that_fails_in_the_same_way_each_time_ends_the_job_however_long
     assert finish(job) == "failed"
     assert "4 times in a row" in job.cluster.failure.message
     assert (job.cluster.failure.traceback, job.cluster.restarts) == (BAD[1], 3)
-    assert len(job.texts("lost")) == 3
-    assert "started from scratch, so all 150 steps are lost" in job.texts("lost")[0]
+    assert job.cluster.lost_steps == 3 * 150
 
 
 @pytest.mark.slow
@@ -319,4 +318,8 @@ def test_a_resume_that_cannot_be_placed_is_reported_as_unknown():
     job._report = without_evidence
     assert finish(job) == "finished"
     assert "repeated steps is unknown" in job.texts("restart")[0]
-    assert (job.cluster.recoveries[0].repeated_steps, job.cluster.lost_steps, job.texts("lost")) == (None, 0, [])
+    assert (job.cluster.recoveries[0].repeated_steps, job.cluster.lost_steps, job.generation.steps_behind) == (
+        None,
+        0,
+        0,
+    )

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from orch_testing.otlp import Receiver
-from torchrun_jobs import DDP, JOB, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary, unkillable
+from torchrun_jobs import DDP, JOB, OURS, PATIENCE_S, RESTARTS, THEIRS, Command, Here, events, run, summary, unkillable
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
 
@@ -20,7 +20,7 @@ def faults(*texts):
 
 @pytest.mark.proves("torchrun", "orch torchrun")
 def test_ddp_ends_with_torchruns_weights_undisturbed_and_after_kills(tmp_path):
-    words, kills = ["--nproc-per-node", "2", DDP], faults("kill:1:15:0", "kill:0:24:1", "raise:1:29:2")
+    words, kills = ["--nproc-per-node", "2", RESTARTS, DDP], faults("kill:1:15:0", "kill:0:24:1", "raise:1:29:2")
     for name, program, more in (("theirs", THEIRS, []), ("calm", OURS, []), ("killed", OURS, kills)):
         code, output = run(program, tmp_path / name, *words, *more)
         assert code == 0, output
@@ -34,7 +34,7 @@ def test_ddp_ends_with_torchruns_weights_undisturbed_and_after_kills(tmp_path):
 
 def test_a_rank_that_cannot_be_killed_is_given_up_and_delays_neither_the_restart_nor_the_end(tmp_path):
     with Command(Here, tmp_path) as job:
-        job.begin("--hang-patience", "0.5", DDP, "--until", "end")
+        job.begin(RESTARTS, "--hang-patience", "0.5", DDP, "--until", "end")
         with unkillable(job.wait_for_steps(1)["workers"][0]["pid"]):
             job.wait_for_steps(1, after_view=1)
             (tmp_path / "end").touch()
@@ -45,7 +45,8 @@ def test_a_rank_that_cannot_be_killed_is_given_up_and_delays_neither_the_restart
 @pytest.mark.thorough
 def test_a_stopped_rank_and_a_skipped_collective_are_named_and_long_pauses_are_left_alone(tmp_path):
     trouble = faults("stop:2:5:0", "skip:1:15:1", "compute:0:22:2", "sleep:0:25:2")
-    code, output = run(OURS, tmp_path, "--nproc-per-node", "3", "--hang-patience", "1", DDP, "--pause", "4", *trouble)
+    flags = "--nproc-per-node", "3", RESTARTS, "--hang-patience", "1"
+    code, output = run(OURS, tmp_path, *flags, DDP, "--pause", "4", *trouble)
     assert code == 0, output
     stopped, skipped = (event for event in events(tmp_path, "stuck") if "are ended" in event["text"])
     assert (stopped["worker"], skipped["worker"]) == ("w2.1", "w1.2")
@@ -57,11 +58,11 @@ def test_a_stopped_rank_and_a_skipped_collective_are_named_and_long_pauses_are_l
 
 
 @pytest.mark.thorough
-def test_a_script_that_always_fails_ends_the_job_with_its_traceback_and_a_warning_about_lost_steps(tmp_path):
-    words = ["--nproc-per-node", "2", DDP, "--adam", "--every", "0", *faults("raise:1:12:*")]
+def test_a_script_that_always_fails_ends_the_job_with_its_traceback(tmp_path):
+    words = ["--nproc-per-node", "2", RESTARTS, DDP, "--adam", "--every", "0", *faults("raise:1:12:*")]
     code, output = run(OURS, tmp_path, *words, TORCHELASTIC_ERROR_FILE="root.json")
     assert code == 1
-    assert output.count("WARNING: the script has started from scratch, so all 12 steps are lost") == 3
+    assert output.count("it resumed at step 0, and repeats 12 steps") == 3
     ending = output.rpartition("\nfolder ")[2]
     assert 'raise ValueError("a bad batch")' in ending
     assert "rank 1 raised ValueError: a bad batch" in ending
@@ -91,7 +92,7 @@ def test_a_rank_that_deadlocks_while_its_model_is_freed_after_an_exception_is_en
 @pytest.mark.thorough
 def test_status_logs_and_telemetry_show_the_ranks_and_stop_gives_the_script_its_grace_period(tmp_path):
     with Receiver() as receiver, Command(Here(), tmp_path, os.environ | receiver.environment("grpc")) as job:
-        job.begin("--nproc-per-node", "2", "--telemetry", "otlp", DDP, "--until", "never", "--on-term")
+        job.begin("--nproc-per-node", "2", RESTARTS, "--telemetry", "otlp", DDP, "--until", "never", "--on-term")
         os.kill(job.wait_for_steps(2)["workers"][1]["pid"], signal.SIGKILL)
         job.wait_for_steps(2, after_view=1)
         job.wait_for(lambda status: status["steps_per_s"] and all(row["pass_ms"] for row in status["workers"]))
@@ -118,7 +119,7 @@ def test_a_signal_reaches_a_program_behind_a_shell_script_and_the_master_port_is
         f'trap : TERM; echo "port $MASTER_PORT"; {sys.executable} {DDP} --until never --on-term --fault kill:0:3:0'
     )
     with Command(Here(), tmp_path) as job:
-        job.begin("--master-port", str(port), "--no-python", "bash", "-c", wrapper)
+        job.begin(RESTARTS, "--master-port", str(port), "--no-python", "bash", "-c", wrapper)
         job.until(lambda: (tmp_path / "snapshot.pt").exists())
         assert job.signal(signal.SIGTERM) == 130
     assert job.output().count(f"| port {port}\n") == 2

@@ -14,7 +14,7 @@ import pytest
 from cluster import Cluster
 from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
-from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, lose
+from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, RESTARTS, Command, lose
 
 pytestmark = [
     pytest.mark.live,
@@ -33,7 +33,7 @@ def addresses(status):
 @pytest.mark.parametrize("lost", ["a", "b", "c"])
 def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_and_can_be_scaled(tmp_path, lost):
     with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
-        flags = ["--nnodes", "2:3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
+        flags = [RESTARTS, "--nnodes", "2:3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
         words = [*flags, "--rdzv-conf", "last_call_timeout=600,keep_alive_interval=1", DDP, "--until", "end"]
         jobs = {name: stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES)) for name in "abc"}
         for job in jobs.values():
@@ -63,7 +63,7 @@ def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_an
 @THOROUGH
 def test_a_job_continues_when_the_commands_of_two_rebooted_hosts_with_coordinators_are_repeated(tmp_path):
     with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
-        flags = ["--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
+        flags = [RESTARTS, "--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
         words = [*flags, "--rdzv-conf", "keep_alive_interval=1", DDP, "--until", "end"]
         jobs = {name: stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES)) for name in "abc"}
         for job in jobs.values():
@@ -91,7 +91,7 @@ def test_with_on_a_spare_takes_the_place_of_a_lost_host(tmp_path, rank):
     with Hosts("abcd") as hosts, Command(hosts["a"], tmp_path) as job:
         known = start_servers([hosts[name] for name in "bcd"], tmp_path)
         options = [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
-        on = ["--on", f"ssh:{','.join(hosts[name].address for name in 'bcd')}", *options]
+        on = [RESTARTS, "--on", f"ssh:{','.join(hosts[name].address for name in 'bcd')}", *options]
         job.begin(*on, "--nnodes", "2", "--spare-hosts", "1", DDP, "--until", "end", "--interface", "eth0")
         job.wait_for(lambda status: status["survives"] == 1 and (tmp_path / "snapshot.pt").exists())
         before = job.wait_for_steps(2)
@@ -126,7 +126,8 @@ def test_a_job_on_two_hosts_continues_when_the_first_one_is_replaced_by_one_with
 
         def begin(name, rank, home):
             job = stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES | {"ORCH_HOME": home}))
-            job.begin("--nnodes", "2", "--node-rank", rank, "--master-addr", hosts["a"].address, DDP, "--until", "end")
+            flags = RESTARTS, "--nnodes", "2", "--node-rank", rank, "--master-addr", hosts["a"].address
+            job.begin(*flags, DDP, "--until", "end")
             return job
 
         first, second = begin("a", "0", "old"), begin("b", "1", "second")
@@ -148,7 +149,7 @@ def test_on_slurm_a_lost_host_is_replaced_and_the_dashboard_shows_the_steps(tmp_
     with tempfile.TemporaryDirectory(prefix="slurm-") as folder, Hosts("abc") as hosts:
         environment = {**Cluster(hosts, Path(folder)).environment, "GLOO_SOCKET_IFNAME": "eth0"}
         with Command(hosts["a"], tmp_path, environment) as job:
-            job.begin("--on", "slurm", "--nnodes", "1:2", "--dashboard", DDP, "--until", "end", "--adam")
+            job.begin(RESTARTS, "--on", "slurm", "--nnodes", "1:2", "--dashboard", DDP, "--until", "end", "--adam")
             before = job.wait_for_steps(2)
             job.until(lambda: (tmp_path / "snapshot.pt").exists())
             lost, kept = (row["host"] for row in before["workers"])

@@ -18,6 +18,7 @@ from tests.support.launched import JOB, ORCH, Launched
 SCRIPTS = Path(__file__).parent / "scripts"
 DDP = str(SCRIPTS / "ddp.py")
 OURS, THEIRS = [*ORCH, "torchrun"], [sys.executable, "-m", "torch.distributed.run"]
+RESTARTS = "--max-restarts=9"  # for a script that resumes by itself
 TOKEN = "3f9c1e7a5b2d4c6e8f0a1b3c5d7e9f24"
 IN_NAMESPACES = {"ORCH_TOKEN": TOKEN, "GLOO_SOCKET_IFNAME": "eth0"}  # the machine's name resolves on none of them
 PATIENCE_S = 400

@@ -23,7 +23,8 @@ def shared(base: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
     """Return the environment that all of a host's processes have in common, derived from the user's `base`."""
     settings = settings_of(spec)
     defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"} | ({"OMP_NUM_THREADS": "1"} if settings.processes > 1 else {})
-    limit = spec.max_restarts if settings.restart_limit is None else settings.restart_limit
+    default_limit = spec.max_restarts if settings.asks_for_restarts else 0
+    limit = default_limit if settings.restart_limit is None else settings.restart_limit
     return {
         **defaults,
         **base,

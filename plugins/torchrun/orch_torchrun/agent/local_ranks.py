@@ -111,6 +111,7 @@ class LocalRanks:
             )
         if generation.first_step is not None and self._exported < generation.number:
             self._exported = generation.number
+            self._local.set_counter(counters.STEPS_BEHIND, generation.steps_behind)
             self._local.set_counter(counters.FIRST_STEP, generation.first_step + 1)
             self._export_recovery(cluster_state, self._local)
         return None

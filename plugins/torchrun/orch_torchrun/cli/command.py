@@ -58,9 +58,9 @@ class TorchrunCommand(JobCommand):
         super().__init__(
             MODE,
             params=[*self._of_torchrun, *flags.of_orch(), script],
-            help="Run SCRIPT as torchrun does, with the same flags. After a failure or a hang all processes restart, "
-            "and the script resumes from its own checkpoint, or from orch's with --autosave. Everything after SCRIPT "
-            "is passed to your script.\n\nExample: orch torchrun --nproc-per-node 8 train.py --lr 0.01",
+            help="Run SCRIPT as torchrun does, with the same flags. A failure or a hang ends the job, unless "
+            "--autosave, --restart-args or --max-restarts lets all processes restart and resume. Everything after "
+            "SCRIPT is passed to your script.\n\nExample: orch torchrun --nproc-per-node 8 train.py --lr 0.01",
             context_settings={
                 "help_option_names": ["-h", "--help"],
                 "allow_interspersed_args": False,

@@ -42,7 +42,8 @@ def of_torchrun() -> list[click.Option]:
         _value(
             "--max-restarts",
             "N",
-            "Fail the job after N restarts. Default: after more than 3 within 10 minutes, unless it makes progress.",
+            "Restart a script that resumes by itself up to N times.  [0; with --autosave or --restart-args, 3 within "
+            "10 minutes]",
             type=click.IntRange(0),
         ),
         _flag("--standalone", "Run on this host only, whatever the rendezvous flags say."),
@@ -88,8 +89,8 @@ def of_orch() -> list[click.Parameter]:
     timeout = of_run["step_timeout_s"]
     assert isinstance(timeout, click.Option)
     timeout.help = (
-        "Restart the script if it makes no step for this long, even during an evaluation. off: only report hangs. "
-        "Default: restart it only if no process is working."
+        "End the script if it makes no step for this long, even during an evaluation. off: only report hangs. "
+        "Default: end it only if no process is working."
     )
     coordinators = of_run["coordinators"]
     assert isinstance(coordinators, click.Option)

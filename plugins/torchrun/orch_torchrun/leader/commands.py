@@ -7,7 +7,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import apply_command
-from orch_torchrun.settings import settings_of
+from orch_torchrun.settings import HOW_TO_RESTART, settings_of
 from orch_torchrun.state import state_of
 
 REFUSED = {
@@ -62,6 +62,8 @@ def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
         raise ConfigurationError(f"{text} workers cannot keep this job's global batch: choose one of {shown}")
     if int(text) == cluster_state.wanted:
         return cluster_state
+    if state.generation is not None and not (settings.asks_for_restarts or state.can_resume):
+        raise ConfigurationError(f"scaling would restart the script; {HOW_TO_RESTART}")
     return replace(cluster_state, wanted=int(text)).with_event(
         wall, EventKind.SCALE, f"scaled from {cluster_state.wanted} to {text}"
     )

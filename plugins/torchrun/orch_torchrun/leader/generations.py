@@ -19,6 +19,8 @@ Invariants:
   SIGTERM may exit with 0 in the middle of its training. Nor may a process that a rank has left running have been
   killed, because it may have been writing a checkpoint.
 * **With `--autosave`, a job finishes or stops only if its state is in a save**: see `saves.check_result`.
+* **Only a script that can resume is restarted**: see `restart_limit`, and `process.overwrite_guard` for one that
+  does not resume after all.
 * **No store serves two generations**: see `placement`.
 """
 
@@ -164,6 +166,9 @@ def _reason_to_end(draft: Draft) -> Ending | None:
         return Ending(Cause.UNREACHABLE, "a host has ended its processes while it had no leader", draft.wall)
     if (hang := hangs.watch(draft)) is not None:
         return Ending(Cause.SILENCE, hang.message, draft.wall, hang=hang, is_local_hang=hangs.is_local(draft))
+    if not restart_limit.may_restart(draft):
+        placement.report_spares(draft)
+        return None
     resize = placement.resize(draft)
     draft.change_generation(awaits_resize=resize is not None and draft.generation.saves.can_save)
     return None if draft.generation.awaits_resize else resize
@@ -232,9 +237,14 @@ def _account_for_end(draft: Draft) -> None:
         absent = generation.member_of(worker)
         workers = tuple(map(generation.worker, absent.ranks))
         draft.tell(kind, ending.reason, host=absent.name, cause=ending.cause.value, workers=workers)
-        if ending.cause.is_failure and draft.settings.restart_limit is not None:
+        if ending.cause.is_failure and (
+            draft.settings.restart_limit is not None or not restart_limit.may_restart(draft)
+        ):
             first = first_failure.FirstFailure(Failure(worker, "host", ending.reason, at=ending.at), "")
     draft.change_generation(ending=ending)
+    if why := restart_limit.why_not_resumable(draft, first):
+        _end_without_restart(draft, ending, first, why)
+        return
     stepped = [rank.last_step_at for rank in ranks if rank.last_step_at is not None]
     if stepped or draft.state.interruption is None:
         draft.change(interruption=Interruption(ending.cause, max(stepped, default=ending.at), ending.at))
@@ -243,6 +253,17 @@ def _account_for_end(draft: Draft) -> None:
     is_last = first is not None and restart_limit.is_last(draft, first, steps)
     if not blame.is_excused(draft, first, is_last=is_last) and first is not None:
         restart_limit.charge(draft, first, steps)
+
+
+def _end_without_restart(draft: Draft, ending: Ending, first: first_failure.FirstFailure | None, why: str) -> None:
+    """Fail a job whose script cannot resume. A host that was asked to leave, as at a time limit, interrupts it."""
+    message = f"{ending.reason}; {why}"
+    if ending.cause.is_failure:
+        failure = Failure(draft.generation.worker(0), "host", "", at=ending.at) if first is None else first.failure
+        draft.change_cluster(failure=replace(failure, message=message))
+    else:
+        draft.change_cluster(stop="interrupted")
+        draft.tell(EventKind.STOP, f"the job ends, because {message}")
 
 
 def _absent_cause(draft: Draft, first: first_failure.FirstFailure) -> Member | None:

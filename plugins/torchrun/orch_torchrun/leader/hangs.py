@@ -56,7 +56,7 @@ def watch(draft: Draft) -> Failure | None:
     stacks = "\n\n".join(f"{_named(one)}:\n{one[0].stack.text}" for one in groups[:PLACES_SHOWN] if one[0].stack)
     worker = generation.worker(groups[0][0].rank)
     stalled_s = min(rank.stalled_s for rank in live)
-    outcome = "all processes are ended" if must_end else "--step-timeout SECONDS would restart the script"
+    outcome = "all processes are ended" if must_end else "--step-timeout SECONDS would end the script"
     draft.change_generation(
         is_stall_reported=True, is_hang_reported=is_hung, slow_s=generation.slow_s if is_hung else quiet_s
     )

@@ -18,6 +18,7 @@ from orch_core.contracts.job import JobStatus
 from orch_runtime.api.rules import machine_of, may_get_workers
 from orch_torchrun.leader import restart_path
 from orch_torchrun.leader.draft import Draft, Presence
+from orch_torchrun.settings import HOW_TO_RESTART
 from orch_torchrun.state import Ending, Generation, Member
 
 
@@ -41,6 +42,13 @@ def resize(draft: Draft) -> Ending | None:
     elif _is_last_call_over(draft, possible):
         return Ending(Cause.JOIN, f"the job grows to {_hosts(possible)}", draft.wall)
     return None
+
+
+def report_spares(draft: Draft) -> None:
+    """Tell the user once that hosts stay unused, because the script cannot be restarted to include them."""
+    if not draft.generation.is_spare_reported and len(_candidates(draft)) > len(draft.generation.members):
+        draft.change_generation(is_spare_reported=True)
+        draft.tell(EventKind.SCALE, f"a further host stays unused, because it needs a restart; {HOW_TO_RESTART}")
 
 
 def begin_if_possible(draft: Draft) -> None:

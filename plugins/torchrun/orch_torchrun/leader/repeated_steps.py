@@ -3,22 +3,23 @@
 Each process counts its steps from 0. The step at which a generation has resumed is known with `--autosave`, if its
 optimizer has a count of its own, as Adam has, or if its first weights are those of exactly one earlier step. Otherwise
 it is reported as unknown, and the job's steps count from 0 again.
+
+A generation has begun *from scratch* if that step is the job's first, or if its optimizer has no state and its weights
+are those of no earlier step.
 """
 
 from collections.abc import Sequence
 
-from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Recovery
+from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Failure, Recovery
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport, StartEvidence
+from orch_torchrun.settings import scratch_advice
 
 COMMIT_EVERY_S = 10.0  # a new leader that hears none of the hosts may count too few repeated steps by this much
 GENERATIONS_KEPT = 16
 AUTOSAVE = "docs/reference/autosave.md says for which scripts orch can do that"
-RESTART_ARGS = (
-    "if it has a flag for that, give orch torchrun that flag as in --restart-args '--resume {newest:out/*.pt}'"
-)
 
 
 def count(draft: Draft, *, is_over: bool) -> None:
@@ -64,22 +65,30 @@ def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankR
     repeated = None if step is None else max(0, reached - step)
     if draft.state.interruption is not None:
         _record_recovery(draft, step, repeated, max(rank.started_at for rank in ranks), stepped_at)
-    advice = "check --restart-args" if draft.settings.restart_args else RESTART_ARGS
-    if repeated and step == earlier[0][1] and not draft.settings.autosave:
-        where = "from scratch" if draft.cluster.resumed_at == 0 else "where the job had begun"
-        text = (
-            f"WARNING: the script has started {where}, so all {repeated} steps are lost: it had written no checkpoint"
-        )
-        draft.tell(EventKind.LOST, f"{text} yet, or it does not load one when it starts ({advice})")
-    elif step is None and evidence is not None and evidence.is_complete and not evidence.same_weights:
-        text = f"WARNING: the script has probably started from scratch after {reached} steps: its weights are those of"
-        draft.tell(
-            EventKind.LOST, f"{text} no earlier step; it should load its newest checkpoint when it starts ({advice})"
-        )
+    if earlier:
+        _protect_results(draft, evidence, step)
     kept = () if step is None else (*earlier[:1], *earlier[1:][-GENERATIONS_KEPT:])
     draft.change(first_steps=(*kept, (draft.generation.number, step or 0)), interruption=None)
     draft.change_generation(first_step=step or 0, is_estimate=step is None)
     draft.change_cluster(reached=step or 0, lost_steps=draft.cluster.lost_steps + (repeated or 0))
+
+
+def _protect_results(draft: Draft, evidence: StartEvidence | None, step: int | None) -> None:
+    """End a restart from scratch if the job is known to have a checkpoint, and otherwise have its ranks guard files."""
+    start = draft.state.first_steps[0][1]
+    furthest = max(draft.state.furthest, draft.state.unknown_base + draft.cluster.reached)
+    has_new_weights = step is None and evidence is not None and evidence.is_complete and not evidence.same_weights
+    draft.change(furthest=furthest, unknown_base=furthest if step is None and not has_new_weights else 0)
+    if draft.settings.autosave or not (step == start or has_new_weights):
+        return
+    draft.change_generation(steps_behind=furthest - start)
+    match = draft.state.match
+    if step == start and match is not None and match.written_at > (draft.cluster.first_step_at or draft.wall):
+        message = (
+            f"the restarted script has begun from scratch, not from {match.path}: {scratch_advice(draft.settings)}"
+        )
+        failure = Failure(draft.generation.worker(0), "configuration", message, exit_code=2, at=draft.wall)
+        draft.change_cluster(failure=draft.cluster.failure or failure)
 
 
 def _warn_of_resize(draft: Draft) -> None:

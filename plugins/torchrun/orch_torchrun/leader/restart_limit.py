@@ -1,5 +1,7 @@
 """The rules that decide whether a job may restart after a failure.
 
+* A job restarts only if its script can resume: the user has asked for restarts, or the script calls `should_save()`.
+  Any other script could overwrite its results or train too long. This also holds for a change of the job's hosts.
 * With `--max-restarts N` the job may restart N times in all, as under torchrun.
 * Without it, orch's rule applies: at most 3 restarts within 10 minutes, and the count begins again after a generation
   that has made 100 steps and got further than all before it.
@@ -15,9 +17,26 @@ from dataclasses import replace
 from orch_runtime.api.rules import FIRST_DELAY_S, FORGIVING_STEPS, LONGEST_DELAY_S, WINDOW_S
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.leader.first_failure import FirstFailure
+from orch_torchrun.settings import HOW_TO_RESTART
 from orch_torchrun.state import Failures
 
 REPEATS = 4
+
+
+def may_restart(draft: Draft) -> bool:
+    """Return whether the job may have another generation at all."""
+    return draft.settings.asks_for_restarts or draft.state.can_resume
+
+
+def why_not_resumable(draft: Draft, first: FirstFailure | None) -> str:
+    """Return the reason why the script cannot resume after a generation that is over, or "" if it can."""
+    if not may_restart(draft):
+        return HOW_TO_RESTART
+    # A script whose steps are invisible is never refused. Losing a host during the imports is no evidence of that.
+    has_failed = first is not None and first.failure.kind != "host"
+    if draft.settings.autosave and has_failed and not (draft.state.can_resume or draft.settings.restart_limit):
+        return "it is not restarted, because --autosave can resume only a script that has imported transformers"
+    return ""
 
 
 def charge(draft: Draft, first: FirstFailure, steps: int) -> None:

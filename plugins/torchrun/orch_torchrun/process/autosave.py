@@ -20,6 +20,7 @@ from orch_torchrun.process.claims import Claims, Taken
 from orch_torchrun.process.save_folder import NEXT, Record, SaveFolder, age_of
 from orch_torchrun.process.save_votes import SaveVotes
 
+FRAMEWORK = "transformers"  # the only one whose scripts autosave can resume
 LOSS_TOLERANCE = 1e-3  # relative, for kernels that are not deterministic
 ERROR_SHOWN = 300  # characters
 
@@ -49,8 +50,14 @@ class Autosave:
     def install(self, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Call each framework's adapter once the script has imported that framework."""
         installed = plugins.installed()
+
+        def adapt(name: str) -> None:
+            installed.autosave(name, after_import, self)
+            if name == FRAMEWORK:
+                self.votes.send(can_resume=True)
+
         for name in {plugin.name for plugin in installed.available() if plugin.kind == "integration"}:
-            after_import(name, functools.partial(installed.autosave, name, after_import, self))
+            after_import(name, functools.partial(adapt, name))
 
     def check_first_step(self) -> None:
         """End the job if the script trains in a loop that no adapter saves."""

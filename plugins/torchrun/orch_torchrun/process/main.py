@@ -104,11 +104,21 @@ def _install_hooks(order: RankOrder, job: JobFile, flush_telemetry: Callable[[],
         with contextlib.suppress(OSError):  # the agent has no shared memory
             save_votes.current = save_votes.SaveVotes(order, job, flush_telemetry)
 
+    began_at = time.time()
+
+    def guard_results() -> None:
+        from orch_torchrun.process.overwrite_guard import OverwriteGuard
+
+        if save_votes.current is not None:  # `--autosave` chooses the checkpoint itself
+            OverwriteGuard(save_votes.current, began_at).install(imports.after)
+
     def install() -> None:
         from orch_torchrun.process import deepspeed_steps, step_hooks
 
         if (hooks := step_hooks.install(order, checks)) is not None:
             imports.after("deepspeed", functools.partial(deepspeed_steps.install, hooks))
+            if order.generation > 1:
+                hooks.after_first_step = guard_results
 
     # Observe the import of DeepSpeed from its start, because it may be what imports torch.
     imports.after("deepspeed", lambda: None)

@@ -28,6 +28,7 @@ from orch_torchrun.settings import settings_of
 Value = TypeVar("Value")
 
 MIN_INTERVAL_S = 60.0  # the minimum time between two saves
+POLL_S = 0.01
 SAVE_TIME_SHARE = 0.02  # the share of the time that saves may take while nothing has crashed
 
 current: "SaveVotes | None" = None  # for the script's own calls, in a rank without `--autosave`
@@ -78,6 +79,15 @@ class SaveVotes:
         """Whether the last vote requires the ranks to stop training after the save, and wait to be killed."""
         return self._result is SaveVote.LEAVE or (self._result is SaveVote.RESIZE and not self._failures)
 
+    def steps_behind(self) -> int:
+        """Return by how many steps a script that has restarted from scratch is behind its earlier self, or else 0.
+
+        Call this only after the first step. It waits until the leader has judged that step.
+        """
+        while not self._shared[counters.FIRST_STEP]:
+            time.sleep(POLL_S)
+        return max(0, int(self._shared[counters.STEPS_BEHIND]) - self.steps)
+
     def can_save(self) -> bool:
         """Return whether this rank takes part in votes. Its forked processes may ask, too."""
         return bool(self._shared[counters.CAN_SAVE])
@@ -95,7 +105,7 @@ class SaveVotes:
             self._shared[counters.CAN_SAVE] = 1
             self._sigterm.begin()
             self._schedule()
-            self.send(can_save=True)
+            self.send(can_save=True, can_resume=True)
         self._shared[counters.HAS_VOTED] = 1
         self.tracker_errors.guard_wandb()
         vote = int(self._shared[counters.AGENT_VOTE])

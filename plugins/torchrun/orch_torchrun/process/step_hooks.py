@@ -62,6 +62,7 @@ class StepHooks:
         self._journal = journal
         self._order = order
         self.checks: Sequence[Callable[[], None]] = ()  # see `install`
+        self.after_first_step: Callable[[], None] = lambda: None
         self._steps = 0
         self._is_in_single_step = False
         self._first: int | None = None  # the id of the first optimizer that has stepped
@@ -143,6 +144,8 @@ class StepHooks:
         shared[counters.STEPS] = self._steps
         self._ended_ns = now_ns
         self._gradient_ns = 0
+        if self._steps == 1:
+            self.after_first_step()
 
     def _write_journal(self, journal: Journal, step: int, now_ns: int) -> None:
         journal.mark(BEGIN, self._ended_ns, step)
