@@ -240,12 +240,13 @@ def test_each_received_handshake_restarts_the_timeout_for_forming_a_view():
     assert waited(member, 0.75 + FORMING_DEADLINE_S) == [SendStatus()]
 
 
-def test_a_late_peer_whose_host_accepts_connections_gets_a_longer_timeout():
+def test_a_peer_whose_host_accepts_connections_is_reported_as_late_and_never_as_unreachable():
     member = greeting()
     fed(member, LinkAccepted(1, B))
     assert waited(member, SLOW_PEER_S - 1) == []
-    waited(member, SLOW_PEER_S)
-    assert member.unreachable == (B,)
+    assert member.late == ()
+    waited(member, 2 * SLOW_PEER_S)
+    assert (member.late, member.unreachable) == ((B,), ())
 
 
 def test_a_late_peer_becomes_unreachable_when_its_host_stops_accepting_connections():

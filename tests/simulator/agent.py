@@ -104,7 +104,10 @@ class Agent(Client):
         self._look()
 
     def report(self) -> None:
-        processes = [replace(p, stopped=self._by_pid[p.pid].is_stopped) for p in self.processes.values()]
+        pairs = ((process, self._by_pid[process.pid]) for process in self.processes.values())
+        processes = [
+            replace(p, stopped=worker.is_stopped, is_busy=worker.frozen and worker.busy) for p, worker in pairs
+        ]
         self.tell(self.reporter.status(processes, self.cluster_state, None, self.stop))
 
     def _heartbeat(self) -> None:

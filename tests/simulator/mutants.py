@@ -370,6 +370,12 @@ stalled-leader-accuses: the leader's clock advances by at most 100 ms per wake-u
     leader.leader_state.LeaderClock.wake: min(max(present - self._last, 0.0), CLOCK_STEP_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
+busy-has-a-limit: each report that a worker is busy starts its time again
+    leader.failure_detector.silent_at: max(last, observed.busy_at(worker)) => last
+busy-is-late: a busy member may keep its peers waiting for its hello
+    leader.failure_detector._excused_until: observed.busy_at(worker) => 0.0
+busy-outlasts-the-step-timeout: the option also holds for a busy member whose position is unknown
+    leader.failure_detector.busy_too_long: if not unjudged: => if True:
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
     agent.worker_restarts.processes_to_report: return process.alive or incarnation == newest[slot] or not
         gone(process.worker)

@@ -8,6 +8,7 @@ from tests.simulator.play import SCENARIOS
 from tests.simulator.scenarios import (
     bad_hosts,
     blocks,
+    busy_workers,
     devices,
     failed_joins,
     forgetting,
@@ -36,6 +37,7 @@ __all__ = [
     "SCENARIOS",
     "bad_hosts",
     "blocks",
+    "busy_workers",
     "devices",
     "failed_joins",
     "forgetting",

@@ -148,7 +148,7 @@ def who_hangs_is_replaced(play: Play) -> None:
         survivors = play.worker("w0.1").exit_code == play.worker("w2.1").exit_code == 0
         return survivors and "late" not in play.simulation.milestones
 
-    play.expect("it is replaced before it counts as silent, and nobody else is touched", is_replaced_soon)
+    play.expect("it is replaced soon, and nobody else is touched", is_replaced_soon)
 
 
 @scenario(workers=2, shards=6, steps=40, slow={SlotId("w1"): 8.0})

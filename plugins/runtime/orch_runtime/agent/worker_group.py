@@ -122,6 +122,10 @@ class WorkerGroup:
             return None
         return other or next(iter(stopped), None)
 
+    def is_busy(self, now: float) -> bool:
+        """Return whether the thread that sends the worker's statuses does not get to run. Call this regularly."""
+        return 0 in self._watches and self._watches[0].is_busy(now)
+
     def signal(self, number: int) -> None:
         """Send a signal to every process of this worker, so that the script's signal handler runs in each."""
         for child in self.children.values():

@@ -121,13 +121,15 @@ class Workers:
     # ---------------------------------------------------------------- process records
 
     def refresh(self, now: float) -> None:
-        """Check whether any worker is suspended, has survived SIGKILL, or is stuck in the test of its device.
+        """Check whether any worker is suspended or busy, has survived SIGKILL, or is stuck in the test of its device.
 
         This also forgets exited workers that no longer matter. Call it once per heartbeat interval of the agent.
         """
         if now - self._refreshed_at >= SUSPENDED_S:  # a killed process has had no time to exit either
             self.processes = tuple(p if p.killed_at is None else replace(p, killed_at=now) for p in self.processes)
         self._refreshed_at = now
+        busy = {worker for worker, group in self._groups.items() if group.is_busy(now)}
+        self.processes = tuple(replace(p, is_busy=p.worker in busy) for p in self.processes)
         for process in self.processes:
             group = self._groups.get(process.worker)
             stopped = None if group is None else group.follow_stops()

@@ -10,6 +10,9 @@ The mutex is also released if only the main thread ends, or if the process calls
 /proc/PID/stat. It treats the worker as killed only if the main thread has the flag PF_EXITING and is exiting because of
 a signal. There is no such signal after pthread_exit, when other threads may live on. Nor is there one after an ordinary
 exit, which the agent detects soon enough through the pidfd.
+
+The same memory carries the worker's *pulse*, a counter that its control thread advances. If the pulse stands still in a
+process that is not suspended, the worker is busy, usually in a call that holds the GIL.
 """
 
 import ctypes
@@ -26,6 +29,7 @@ from orch_runtime.local.shared_memory import SharedMemory, attach
 VARIABLE = "ORCH_LIFELINE"  # names the file that holds a worker's mutex
 _SIZE = mmap.PAGESIZE
 _HELD = 512  # offset of a byte well after the mutex: 1 once the worker has locked it
+_PULSE = 513  # offset of the pulse, a byte
 _PROCESS_SHARED = 1
 _ROBUST = 1
 _STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)  # these stop, and never kill
@@ -55,6 +59,14 @@ class Lifeline:
     def held(self) -> bool:
         """Whether the worker has locked the mutex. It stays true after the worker's death."""
         return self._memory[_HELD] == 1
+
+    @property
+    def pulse(self) -> int | None:
+        """The counter that the worker advances with :func:`beat`, or None once the lifeline is closed."""
+        try:
+            return self._memory[_PULSE]
+        except ValueError:  # the waiting thread closes it
+            return None
 
     def wait(self, timeout_s: float) -> bool:
         """Wait up to `timeout_s` for the mutex to be released, and return whether it was.
@@ -92,6 +104,12 @@ def hold(path: str) -> None:
     _check(_libc.pthread_mutex_lock(ctypes.byref(_mutex(memory))))
     memory[_HELD] = 1
     _kept.append(memory)
+
+
+def beat() -> None:
+    """Advance this process's pulse. Without a lifeline, do nothing."""
+    for memory in _kept:
+        memory[_PULSE] = memory[_PULSE] % 255 + 1
 
 
 _kept: list[mmap.mmap] = []

@@ -83,6 +83,7 @@ class WorkerStatus:
     broken: ViewNumber | None = None  # the view that it has left because a link of it broke
     broken_peers: tuple[WorkerId, ...] = ()
     unreachable: tuple[WorkerId, ...] = ()  # members of `view` with which it cannot exchange hellos
+    late: tuple[WorkerId, ...] = ()  # members whose hosts accept its connections, but that have long not answered
     reached: tuple[WorkerId, ...] = ()  # for a joiner: the members and other joiners that answered its probes
     leaving: bool = False
     left: Step | None = None  # the step after which the script left its training loops
@@ -144,6 +145,11 @@ class WorkerStatus:
         step = Step(0 if self.applied is None else self.applied + 1)
         return GlobalStep(step) if self.cursor is None else self.cursor.global_step(step)
 
+    @property
+    def accuses(self) -> bool:
+        """Whether the worker reports any member of its view as unreachable or late."""
+        return bool(self.unreachable or self.late)
+
 
 class ProcessState(StrEnum):
     RUNNING = "running"
@@ -199,6 +205,7 @@ class ProcessReport:
     death: str = ""  # for a dead worker: the `Event.cause` of its end, if its exit code is not the cause
     join_problem: str = ""  # for a worker that has exited because it could not train with the others: the reason
     asked_by: str = ""  # the signal that has made its agent leave, such as "SIGINT", unless that was SIGTERM
+    is_busy: bool = False  # it runs, but cannot send statuses, as during a call that holds the GIL
 
 
 @dataclass(frozen=True, slots=True)

@@ -166,6 +166,7 @@ class Reporter:
             death=process.death,
             asked_by=self.asked_by,
             join_problem=record.join_problem,
+            is_busy=process.is_busy and not (process.stopped or process.ended),
         )
 
 

@@ -21,6 +21,7 @@ STARTUP_POLL_S = 0.1  # how often to check whether a new worker holds its lifeli
 WAIT_S = 1.0  # how often the waiting thread checks whether it was closed
 JOIN_S = 2.0
 STAT_SIZE = 1024
+BUSY_S = 0.9  # without a pulse, which advances at least twice a second
 
 logger = logging.getLogger(__name__)
 
@@ -38,12 +39,21 @@ class DeathWatch:
         self._child = child
         self._lifeline = lifeline
         self._dies = dies
+        self._pulse: int | None = 0
+        self._pulse_at = 0.0
         self._over = threading.Event()
         self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name=f"orch-watch-{child.name}", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
+
+    def is_busy(self, now: float) -> bool:
+        """Return whether the child has had a pulse, and that stands still. Call this once per heartbeat interval."""
+        if (pulse := self._lifeline.pulse) != self._pulse:
+            self._pulse = pulse
+            self._pulse_at = now
+        return bool(pulse) and now - self._pulse_at >= BUSY_S
 
     def close(self) -> None:
         """Stop the thread that watches the child process. Calling this again does no harm.

@@ -111,6 +111,7 @@ class Process:
     is_refunded: bool = False  # its host was set aside after it had failed
     setup_failure: Failure | None = None  # its crash has used up the restarts, and the leader has yet to judge that
     is_tolerated: bool = False  # a leader has recorded that only its set-up has failed
+    is_busy: bool = False  # its pulse stands still: see `local.lifeline`
 
     @property
     def alive(self) -> bool:

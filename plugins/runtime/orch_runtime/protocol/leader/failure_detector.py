@@ -7,10 +7,13 @@ A member is removed from the view for one of three reasons:
 * *unreachable*: It and another member could not exchange their first messages of a view, or their link has carried
   nothing for several seconds.
 
-A silent member gets more time in two cases:
+A silent member gets more time in three cases:
 
-* Its agent reports that the process is running. A C call may be holding the GIL, or the host may be overloaded, so the
-  limit is STALL_S. An overloaded agent is late too, so its last report stays valid while any of its workers reports.
+* Its agent reports that the process is running. The host may be overloaded, so the limit is STALL_S. An overloaded
+  agent is late too, so its last report stays valid while any of its workers reports.
+* Its agent reports that the process is *busy*: it runs, but the thread that sends its statuses does not, as during a
+  call that holds the GIL. Each such report starts STALL_S again, so the member may stay busy for any time, and then has
+  time to reconnect. Nor does it matter meanwhile that its peers report it as late. Only `--step-timeout` ends the wait.
 * The other members keep completing steps. Each step needs all members, so only the silent member's connection to the
   coordinators has failed. It is still removed after UNHEARD_S, because it delays checkpoints.
 
@@ -24,6 +27,7 @@ All times are seconds on the leader's clock, which advances by at most 100 ms pe
 leader that was itself suspended does not mistake others for silent.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
@@ -73,6 +77,7 @@ class Heard(Generic[S]):
     accuses_since: float | None = None  # when it first reported a member of its present view as unreachable
     stepped_at: float = 0.0  # when a worker first reported its newest applied step
     blocked_since: float = 0.0  # when a worker first reported its present blocked ports
+    busy_at: Mapping[WorkerId, float] = field(default_factory=dict)  # when an agent last reported each worker as busy
 
 
 def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
@@ -80,7 +85,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     broken = status.broken if isinstance(status, WorkerStatus) else None
     phase = status.phase if isinstance(status, WorkerStatus) else None
     leaving = isinstance(status, WorkerStatus) and status.leaving
-    unreachable_since = now if isinstance(status, WorkerStatus) and status.unreachable else None
+    unreachable_since = now if isinstance(status, WorkerStatus) and status.accuses else None
     if previous is None:
         since = now if leaving else None
         broken_since = None if broken is None else now
@@ -94,6 +99,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
             accuses_since=unreachable_since,
             stepped_at=now,
             blocked_since=now,
+            busy_at=_busy_at({}, status, now),
         )
     old: WorkerStatus | AgentStatus = previous.status
     if status.sequence <= old.sequence:
@@ -105,7 +111,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     shrunk = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and {*old.reached} - {*status.reached}
     moved_at, longest_s = _progress(previous, status, now)
     if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
-        unreachable_since = previous.accuses_since if old.unreachable and status.unreachable else unreachable_since
+        unreachable_since = previous.accuses_since if old.accuses and status.accuses else unreachable_since
     has_stepped = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.applied != status.applied
     same_blocked = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.blocked == status.blocked
     return Heard(
@@ -121,7 +127,17 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
         accuses_since=unreachable_since,
         stepped_at=now if has_stepped else previous.stepped_at,
         blocked_since=previous.blocked_since if same_blocked else now,
+        busy_at=_busy_at(previous.busy_at, status, now),
     )
+
+
+def _busy_at(
+    before: Mapping[WorkerId, float], status: WorkerStatus | AgentStatus, now: float
+) -> Mapping[WorkerId, float]:
+    if isinstance(status, WorkerStatus):
+        return before
+    running = (report for report in status.processes if report.state is ProcessState.RUNNING)
+    return {r.worker: now if r.is_busy else before[r.worker] for r in running if r.is_busy or r.worker in before}
 
 
 def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
@@ -173,6 +189,11 @@ class Observed:
     def report(self, worker: WorkerId) -> tuple[ProcessReport, Heard[AgentStatus]] | None:
         return self._reports.get(worker)
 
+    def busy_at(self, worker: WorkerId) -> float:
+        """Return when a running worker's agent has last reported it as busy, or minus infinity."""
+        reported = self.report(worker)
+        return -math.inf if reported is None else reported[1].busy_at.get(worker, -math.inf)
+
     def host_reported_at(self, agent: Heard[AgentStatus]) -> float:
         """Return when an agent, or a worker that it reports as running, has last sent a status."""
         return self._hosts_reported_at[agent.status.agent]
@@ -199,7 +220,8 @@ class Observed:
     def _broken_links(self) -> Mapping[ViewNumber | None, BrokenLinks]:
         by_view: dict[ViewNumber | None, dict[WorkerId, set[WorkerId]]] = defaultdict(lambda: defaultdict(set))
         for worker, received in self.workers.items():
-            if received.status.unreachable and (peers := {*received.status.unreachable} - {worker}):
+            late = (peer for peer in received.status.late if received.at > _excused_until(peer, self))
+            if peers := {*received.status.unreachable, *late} - {worker}:
                 links = by_view[received.status.view]
                 links[worker] |= peers
                 for peer in peers:
@@ -223,8 +245,42 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
         report, agent = reported
         # The agent's report ages, too: it counts as long as its host is not silent.
         if report.state is ProcessState.RUNNING:
-            return min(last + STALL_S, max(last, observed.host_reported_at(agent)) + observed.silence_s)
+            stalled_at = max(last, observed.busy_at(worker)) + STALL_S
+            return min(stalled_at, max(last, observed.host_reported_at(agent)) + observed.silence_s)
     return last + observed.silence_s
+
+
+def _excused_until(worker: WorkerId, observed: Observed) -> float:
+    """Return until when a worker may be late for its peers. A new leader does not know at once who is busy."""
+    return max(observed.busy_at(worker), observed.leading_since) + STALL_S
+
+
+def is_busy(worker: WorkerId, observed: Observed, now: float) -> bool:
+    """Return whether a worker's statuses are missing because it is busy, as its agent reports."""
+    reported = observed.report(worker)
+    is_reported = reported is not None and reported[0].is_busy
+    return is_reported and is_stale(worker, observed, now) and now < silent_at(worker, observed)
+
+
+def busy_too_long(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[WorkerId, float]:
+    """Return the busy members that `--step-timeout` removes as silent, each with the time at which it does.
+
+    Normally `hang_detector` applies that option. But it needs a worker's position in the current view, which a worker
+    cannot report if the view or the leader has changed during its call.
+    """
+    view = cluster_state.view
+    if view is None or not (timeout_s := cluster_state.job.step_timeout_s):
+        return {}
+    living = cluster_state.living_members
+    busy = [worker for worker in living if is_busy(worker, observed, now)]
+    unjudged = [worker for worker in busy if (s := observed.status(worker)) is None or s.opened != view.number]
+    if not unjudged:
+        return {}
+    others = (observed.workers[w] for w in living if w in observed.workers and not is_stale(w, observed, now))
+    waiting = [one.moved_at for one in others if one.status.entered is not None or one.status.opened != view.number]
+    if not waiting:
+        return {}
+    return {worker: max(_last_status_at(worker, observed), min(waiting)) + timeout_s for worker in unjudged}
 
 
 def training_unheard(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[WorkerId, float]:

@@ -1,6 +1,6 @@
 """Detection of workers that are slow or that hang, for example in a deadlock or an endless loop.
 
-Such a worker still sends heartbeats from a background thread. It is detected because *other members wait for it*: they
+Such a worker still sends heartbeats, or is reported as busy. It is detected because *other members wait for it*: they
 have finished their passes of the current step, while it makes no progress. User code may be slow on all members, so a
 member's timer starts only when another member begins to wait.
 
@@ -48,7 +48,7 @@ from orch_core.timeouts import scaled
 from orch_runtime.messages.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_runtime.protocol.leader import device_hangs
 from orch_runtime.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
-from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale, reached
 from orch_runtime.protocol.leader.views import install
 from orch_runtime.protocol.leader.worker_lifecycle import DEATHS_KEPT
 
@@ -114,6 +114,8 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
                 check_times.append(due)
                 continue
             entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=device)
+            if is_stale(worker, observed, now):  # it may have made further steps after its last status
+                entries[worker] = replace(entries[worker], made=reached(cluster_state, observed).global_step)
         cluster_state, due_alone = _check_last_member(cluster_state, view, observed, now)
         check_times += [] if due_alone is None else [due_alone]
         cluster_state = _check_collective(cluster_state, view, observed, now, wall)

@@ -71,7 +71,7 @@ from orch_runtime.protocol.leader import (
     reported_events,
     setup_failures,
 )
-from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
+from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, is_busy, silent_at
 from orch_runtime.protocol.leader.partitions import evict_hint, silent_members, watch
 from orch_runtime.protocol.leader.slot_assignment import (
     LOST_S,
@@ -348,7 +348,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         first_step_at=cluster_state.first_step_at,
         workers=tuple(
             _worker_progress(
-                p, by_worker.get(p.worker), cluster_state.view, unheard, cluster_state.retained_set, observed
+                p, by_worker.get(p.worker), cluster_state.view, unheard, cluster_state.retained_set, observed, now
             )
             for p in cluster_state.active_slots
         ),
@@ -592,6 +592,7 @@ def _worker_progress(
     unheard: Set[WorkerId],
     retained: Set[WorkerId],
     observed: Observed,
+    now: float,
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
@@ -605,6 +606,8 @@ def _worker_progress(
         doing = "leaves as soon as another worker has the state"
     if slot.worker in retained:
         doing = "leaves as soon as another process can take over its table rows"
+    if is_busy(slot.worker, observed, now):
+        doing = "is busy in a long call that holds the GIL"
     if slot.worker in unheard:
         doing = f"is not heard: {evict_hint(slot.worker)}"
     gone = slot.state is IncarnationState.GONE

@@ -127,9 +127,7 @@ def conclusive(links: BrokenLinks, view: View, observed: Observed, now: float) -
     host_of = _hosts(view) if links else {}
     if not host_of or all(host_of[end] == host_of[other] for end in links for other in links[end]):
         return links, None
-    reports = [
-        received for worker in links if (received := observed.workers.get(worker)) and received.status.unreachable
-    ]
+    reports = [received for worker in links if (received := observed.workers.get(worker)) and received.status.accuses]
     reports = [received for received in reports if received.status.view == view.number]
     if view.cause is not Cause.BROKEN and all(received.status.broken == view.number for received in reports):
         return {}, None

@@ -63,6 +63,7 @@ from orch_runtime.protocol.leader.failure_detector import (
     Observed,
     TrainingPoint,
     broken_links,
+    busy_too_long,
     can_be_spared,
     count_ownerless,
     death_of,
@@ -361,6 +362,8 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
             restart = True
             survivors = set(living)
     silent_from = {w: silent_at(w, observed) for w in living}
+    for worker, at in busy_too_long(cluster_state, observed, now).items():
+        silent_from[worker] = min(silent_from[worker], at)
     if living and now >= min(silent_from.values()):
         silent_from.update(training_unheard(cluster_state, observed, now))
     spared_until = silence_judged_at(view, silent_from, now)

@@ -3,8 +3,8 @@
 A slow peer must not be mistaken for a dead one. So:
 
 * All timeouts start again whenever any of the member's links makes progress.
-* A peer gets much more time once its operating system has accepted a TCP connection, because the network evidently
-  works. If the peer's process is stopped, the leader notices the missing heartbeats.
+* A peer whose operating system has accepted a TCP connection is never unreachable, because it may be busy in a long
+  call. After a while the member reports it as *late*, and the leader decides: only the leader knows who is busy.
 * The member measures time by counting its periodic checks. So if it is paused itself, the pause does not count against
   its peers.
 """
@@ -17,8 +17,7 @@ from orch_core.timeouts import scaled
 
 FORMING_DEADLINE_S = 1.0  # for a link to a neighbour, when a view starts
 ON_DEMAND_DEADLINE_S = 2.0  # for any other link: as long as an existing link may be silent
-# for a peer whose kernel has accepted: as long as the leader lets a running process be silent
-SLOW_PEER_S = scaled(30.0)
+SLOW_PEER_S = scaled(30.0)  # a peer whose kernel has accepted is late after this long
 CHECK_S = 0.25  # between two checks
 
 
@@ -33,6 +32,13 @@ class LinkDeadlines:
     _accepted: set[WorkerId] = field(default_factory=set)
     _witnesses: set[WorkerId] = field(default_factory=set)
     _waited_s: float = 0.0  # since the last progress
+
+    @property
+    def late(self) -> tuple[WorkerId, ...]:
+        """The peers whose kernels have accepted a connection, but whose links have been missing for SLOW_PEER_S."""
+        if self._waited_s < SLOW_PEER_S:
+            return ()
+        return tuple(sorted((self._incoming | self._outgoing) & self._accepted, key=worker_order))
 
     def lacks(self, peer: WorkerId) -> bool:
         """Return whether a link to or from `peer` is still missing."""
@@ -89,9 +95,7 @@ class LinkDeadlines:
         self._waited_s = self._waited_s + CHECK_S
         if self._waited_s < self.patience_s:
             return ()
-        missing = self._incoming | self._outgoing | self._witnesses
-        if self._waited_s < SLOW_PEER_S:
-            missing -= self._accepted
+        missing = (self._incoming | self._outgoing | self._witnesses) - self._accepted
         return tuple(sorted(missing, key=worker_order))
 
     def _progress(self, now: float) -> None:

@@ -178,6 +178,11 @@ class Member:
         return self._left_out is not None
 
     @property
+    def late(self) -> tuple[WorkerId, ...]:
+        """The peers whose hosts accept this worker's connections, but that have not answered for a long time."""
+        return self._links.late
+
+    @property
     def saw(self) -> ViewNumber:
         """The number of the newest view that this worker knows of, or 0."""
         newest = self._left_out or self.view

@@ -71,6 +71,7 @@ def status_of(
         broken=member.broken,
         broken_peers=member.broken_peers,
         unreachable=member.unreachable,
+        late=member.late,
         reached=tuple(sorted(reached, key=worker_order)) if member.view is None else (),
         leaving=member.leaving,
         applied=position.applied,

@@ -11,6 +11,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_core.timeouts import scaled
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.worker.view.control_bridge import ControlBridge
+from orch_runtime.worker.view.request_links import PeerBusy
 
 HAS_ENDED = "has-ended"  # the question to which a worker answers whether its script has ended
 POLL_S = 0.1
@@ -35,7 +36,7 @@ def await_scripts(bridge: ControlBridge, workers: Iterable[WorkerId]) -> None:
         answer = bridge.request_links.ask({worker: Blob({"question": HAS_ENDED})}, ANSWER_S)[worker]
         if isinstance(answer, ConnectionRefusedError) or (isinstance(answer, Blob) and answer.header):
             continue
-        if isinstance(answer, Blob):
+        if isinstance(answer, Blob | PeerBusy):  # a call that holds the GIL may take any time
             silent_since.pop(worker, None)
             pending.append(worker)
         elif time.monotonic() < silent_since.setdefault(worker, asked_at) + ABSENCE_S:

@@ -7,6 +7,7 @@ from dataclasses import fields, replace
 
 from orch_core.contracts.cluster_state import Failure, Recovery
 from orch_core.contracts.ids import LARGE_JOB
+from orch_runtime.local import lifeline
 from orch_runtime.messages.status import WorkerStatus
 from orch_runtime.protocol.worker.member import Member
 from orch_runtime.protocol.worker.stall_clock import Stall, StallClock, WorkerStall
@@ -63,6 +64,7 @@ class StatusReporter:
 
     def send_if_due(self, now: float) -> None:
         """Send a status to the leader if something important changed, or a progress report or heartbeat is due."""
+        lifeline.beat()
         reading = self._bridge.read()
         script = reading.status
         urgent_fields = self._urgent_fields(reading)
