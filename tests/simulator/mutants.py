@@ -221,7 +221,7 @@ result-not-relayed: a member that is a step behind passes the barrier's result o
 missing-link-unsaid: a link on demand that cannot be dialled ends the view
     worker.member.Member._on_deadline: for peer in overdue for => for peer in () for
 slow-is-unreachable: a peer whose kernel answers is not reported as unreachable just because it is slow
-    worker.link_deadlines.LinkDeadlines.overdue: missing -= self._accepted => pass
+    worker.link_deadlines.LinkDeadlines.overdue: - self._accepted => - set()
 
 # resuming from the most advanced member
 any-holder-donates: the donor is a member at the highest applied step

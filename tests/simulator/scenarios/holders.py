@@ -36,7 +36,7 @@ def a_joiner_feeds_the_step_before_its_state(play: Play) -> None:
 def a_joiner_learns_of_the_stop(play: Play) -> None:
     """The step is applied with a stop flag, and J joins after that: the flag is sent with the state."""
     play.when(play.applies("w0.1", 1), play.kill("w2.1"))
-    play.when(play.applies("w1.1", 2), play.busy("w1.1"))
+    play.when(play.applies("w1.1", 2), play.stop("w1.1"))
     play.when(play.joins("w2.2"), play.thaw("w1.1"))
     play.when(play.planned(lambda plan: plan.step == 3 and "w2.2" in plan.without_state), play.reached)
 
