@@ -59,11 +59,12 @@ def in_snapshot(header: Mapping[str, Any], rewrite: Rewrite) -> dict[str, Any]:
 
 def in_state(state: Mapping[str, Any], rewrite: Rewrite) -> dict[str, Any]:
     """Return a copy of a captured state's header in which `rewrite` has been applied to the script's values."""
-    return {
-        **state,
-        "optimizers": [_in_optimizer(optimizer, rewrite) for optimizer in state["optimizers"]],
-        "others": {name: in_packed(packed, rewrite) for name, packed in state["others"].items()},
-    }
+    rewritten = dict(state)
+    if optimizers := state.get("optimizers"):
+        rewritten["optimizers"] = [_in_optimizer(optimizer, rewrite) for optimizer in optimizers]
+    if others := state.get("others"):
+        rewritten["others"] = {name: in_packed(packed, rewrite) for name, packed in others.items()}
+    return rewritten
 
 
 def in_packed(packed: Any, rewrite: Rewrite) -> Any:
