@@ -475,6 +475,7 @@ class ClusterState:
     deaths: tuple[Death, ...] = ()
     stuck: tuple[Stuck, ...] = ()
     stop: str = ""  # "stopped" or "interrupted" if the members must end training early, otherwise ""
+    runs_end: bool = False  # the script runs its code after training in spite of `stop`, as `orch stop --finish` asks
     finished: Finished | None = None
     ended: tuple[WorkerId, ...] = ()  # workers that exited with 0 after training; if any did, no worker may join
     end_at: int | None = None  # the final step count, after run.stop() or if the end of training must be repeated

@@ -152,26 +152,49 @@ def test_after_the_loop_of_a_finished_job_the_means_remain_and_an_unset_variable
 STOP_WITHIN_EPOCH = """
 if run.step == 10 and run.is_main and not os.path.exists("stopped"):
     open("stopped", "w").close()
-    os.system(f"{sys.executable} -m orch_core.cli.main stop --job live")
+    os.system(f"{{sys.executable}} -m orch_core.cli.main stop --job live {options}")
     while not run._session.steps.is_stopped_from_outside:
         time.sleep(0.01)
 """
 
 
-def test_the_best_model_survives_the_end_of_an_epoch_that_a_stop_has_cut_short(tmp_path):
+@pytest.mark.always
+def test_a_stop_runs_neither_the_end_of_the_unfinished_epoch_nor_the_end_of_the_script(tmp_path):
+    torch.save("an earlier model", tmp_path / "final.pt")
     parts = {
-        "after_step": STOP_WITHIN_EPOCH,
+        "setup": "import atexit; atexit.register(lambda: open('handled', 'w').close())",
+        "after_step": STOP_WITHIN_EPOCH.format(options=""),
         "after_epoch": 'if run.step < 16: run.save("best.pt", run.step)',
+        "end": 'run.save("final.pt", run.step)',
     }
     ended, _ = run_job(tmp_path, **parts)
-    assert 8 < torch.load(tmp_path / "best.pt") < 16, ended.output
-    assert "partly trained model. It has written: best.pt" in str(ended.summary["warnings"])
+    steps = ended.summary["steps"]
+    assert (ended.code, ended.summary["status"], ended.summary["warnings"]) == (0, "stopped", []), ended.output
+    assert 8 < steps < 16
+    assert (torch.load(tmp_path / "best.pt"), torch.load(tmp_path / "final.pt")) == (8, "an earlier model")
+    assert (tmp_path / "handled").exists()
+    resume, export = ended.output.splitlines()[-2:]
+    assert resume.endswith("resume live")
+    assert export.endswith(f"checkpoint export --job live live-step-{steps}.safetensors")
     ended, _ = run_job(tmp_path, "--resume", **parts)
-    assert (ended.code, torch.load(tmp_path / "best.pt")) == (0, 8), ended.output
+    assert (ended.code, torch.load(tmp_path / "best.pt"), torch.load(tmp_path / "final.pt")) == (0, 8, 16), ended.output
+
+
+def test_a_stop_with_finish_runs_the_end_of_the_script(tmp_path):
+    parts = {"after_step": STOP_WITHIN_EPOCH.format(options="--finish"), "end": 'run.save("final.pt", run.step)'}
+    ended, _ = run_job(tmp_path, **parts)
+    assert (ended.code, ended.summary["status"]) == (0, "stopped"), ended.output
+    assert 8 < torch.load(tmp_path / "final.pt") == ended.summary["steps"] < 16
+
+
+def test_the_code_before_a_stop_takes_effect_still_gets_the_values_of_all_workers(tmp_path):
+    total = 'if run.sum(1) != len(run.gather(0)) or len(run.gather(0)) < 2: open("wrong", "w").close()'
+    ended, _ = run_job(tmp_path, after_step=STOP_WITHIN_EPOCH.format(options="") + total)
+    assert (ended.summary["status"], (tmp_path / "wrong").exists()) == ("stopped", False), ended.output
 
 
 def test_keep_best_does_not_count_the_score_of_an_epoch_that_a_stop_has_cut_short(tmp_path):
-    parts = {"after_step": STOP_WITHIN_EPOCH, "after_epoch": "run.log(error=1 / run.step)"}
+    parts = {"after_step": STOP_WITHIN_EPOCH.format(options="--finish"), "after_epoch": "run.log(error=1 / run.step)"}
     ended, _ = run_job(tmp_path, "--keep-best=error", **parts)
     assert 8 < ended.summary["steps"] < 16, ended.output
     store = plugins.installed().make_checkpoint_store(str(tmp_path / "home/live/checkpoints"))

@@ -179,37 +179,62 @@ def test_a_keyboard_interrupt_exits_without_a_traceback(ended):
     assert (code, err, failure) == (130, "", None)
 
 
-def test_threads_that_linger_do_not_hold_the_process(ended):
-    code, out, err, _ = ended(
-        """
-        import threading
-        threading.Thread(target=threading.Event().wait).start()
-        print("through")
+IMPATIENT = """
+        from orch_runtime.worker.process import leftover_threads
+        leftover_threads.LOOK_S = 0.05
+        leftover_threads.IDLE_S = {idle_s}
+"""
+
+
+@pytest.mark.parametrize(
+    ("launch", "named"),
+    [
+        ("threading.Thread(target=wait, name='uploader').start()", "the thread 'uploader' at train.py:8"),
+        ("atexit.register(wait)", "an exit handler at train.py:8"),
+    ],
+)
+def test_code_that_stays_idle_after_the_script_is_ended_and_fails_the_job(ended, launch, named):
+    code, _, err, failure = ended(
+        IMPATIENT.format(idle_s=0.3)
+        + f"""
+        import atexit, threading
+        def wait():
+            threading.Event().wait()
+        {launch}
         """
     )
-    assert (code, out) == (0, "through\n")
-    assert "its remaining threads and exit handlers are stopped" in err
+    assert code == 1
+    assert f"the job waits for {named}" in err
+    assert f"{named} has done nothing for 0.3 s" in failure.message
 
 
 @pytest.mark.clock
-def test_a_worker_delays_its_exit_while_a_thread_of_the_script_is_still_writing_a_file(ended, tmp_path):
-    code, _, err, _ = ended(
-        """
-        import sys, threading, time
-        from orch_runtime.worker import main
+@pytest.mark.parametrize(
+    "work",
+    [
+        "for _ in range(25): os.pwrite(file, bytes(1 << 20), 0); time.sleep(0.1)",
+        "while time.monotonic() < end: pass",
+        "subprocess.run([sys.executable, '-c', f'import time\\nwhile time.monotonic() < {end}: pass'])",
+    ],
+    ids=["writes", "computes", "waits for a child"],
+)
+def test_a_worker_waits_for_a_thread_of_the_script_as_long_as_that_works(ended, tmp_path, work):
+    code, out, _, _ = ended(
+        IMPATIENT.format(idle_s=1.0)
+        + f"""
+        import os, subprocess, sys, threading, time
 
-        def save(path):
-            with open(path, "wb") as file:
-                for _ in range(25):
-                    file.write(bytes(1 << 20))
-                    time.sleep(0.1)
+        def save():
+            file = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT)
+            end = time.monotonic() + 2.5
+            {work}
+            print("saved")
 
-        main.LINGER_S = 1.0
-        threading.Thread(target=save, args=sys.argv[1:]).start()
+        threading.Thread(target=save).start()
         """,
         str(tmp_path / "model"),
     )
-    assert (code, err, (tmp_path / "model").stat().st_size) == (0, "", 25 << 20)
+    assert (code, out) == (0, "saved\n")
 
 
 def test_exit_handlers_of_the_script_run(ended):

@@ -155,8 +155,8 @@ def setup_finding(kind: Disturbance, job: Outcome) -> Finding:
 
 def stop_finding(error: str) -> Finding:
     """Explain that the job has failed at `orch stop`, although it could be resumed."""
-    cause = f"The job fails when it is stopped: {error.rstrip('.')}. A stop can run the script's code after training."
-    return Finding("resume", cause, "Let the code after training accept an unfinished training.")
+    cause = f"The job fails when it is stopped: {error.rstrip('.')}. A stop raises SystemExit in the training loop."
+    return Finding("resume", cause, "Let `finally` blocks and exit handlers accept an unfinished training.")
 
 
 def file_finding(kind: Disturbance, comparison: Comparison, job: Trace) -> Finding:

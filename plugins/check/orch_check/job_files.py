@@ -37,12 +37,8 @@ def failed_worker(shared: Path) -> str:
 
 
 def warnings(shared: Path) -> list[str]:
-    """Return the warnings in the summaries of all runs of the job that have ended.
-
-    The warning that a stopped script has saved a partly trained model is left out, because the check has caused it.
-    """
-    texts = (text for name in (STOPPED_SUMMARY, SUMMARY) for text in _summary(shared / name).get("warnings", ()))
-    return [text for text in texts if not text.startswith("the job was stopped at step ")]
+    """Return the warnings in the summaries of all runs of the job that have ended."""
+    return [text for name in (STOPPED_SUMMARY, SUMMARY) for text in _summary(shared / name).get("warnings", ())]
 
 
 def _summary(path: Path) -> dict[str, Any]:

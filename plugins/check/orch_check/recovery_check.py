@@ -86,14 +86,14 @@ def _check_resume(rehearsal: Rehearsal) -> None:
         report.mark(Stage.RESUME, Status.NOT_REACHED, "no step was left after the stop: let the script train longer")
         return
     report.mark(Stage.RESUME, Status.VERIFIED, f"after step {report.stopped_after}")
-    if rehearsal.reaches_end:  # otherwise only the stopped job has run the script's final saves
+    if rehearsal.reaches_end:
         calm = rehearsal.calm.files
         files = functools.partial(compare_resumed_files, calm, resumed.files, report.steps, resumed.warnings)
         _check_files(rehearsal, "resume", files)
 
 
 def _without_logs_of_stop(job: Outcome) -> Outcome:
-    """Remove what the stopped workers have logged last, because that includes the results of the script's end."""
+    """Remove what the stopped workers have logged last, because the resumed workers add to that step's values."""
     traces = dict(job.traces)
     for worker, trace in job.traces.items():
         if trace.steps and not worker.endswith(RESUMED):

@@ -53,7 +53,7 @@ def adopt(framework: str) -> None:
     import orch_adapters
     from orch_integration_lightning import loggers, prediction_writers, version_checks
     from orch_integration_lightning.strategy import OnOrch, strategy_of
-    from orch_runtime.api.training import adapter_session, declare_processes
+    from orch_runtime.api.training import ScriptStopped, adapter_session, declare_processes
 
     module = importlib.import_module(framework)
     PATCH.set(module.utilities.rank_zero_only, "rank", int(os.environ.get("RANK", "0")))
@@ -100,10 +100,12 @@ def adopt(framework: str) -> None:
         self.strategy.continues_other = given["ckpt_path"] is not None
         if (requested or given["ckpt_path"]) and self.strategy.overrides_ckpt_path():
             given["ckpt_path"] = None
-        result = plain_fit(**given)
-        if adapter_session().has_ended:
-            adapter_session().begin_results(is_single_process=self.strategy.processes == 1)
-        return result
+        try:
+            return plain_fit(**given)
+        except ScriptStopped:
+            if self.strategy.processes == 1:
+                adapter_session().leave_end_to_main()
+            raise
 
     PATCH.set(kind, "__init__", make)
     PATCH.set(kind, "fit", fit)

@@ -29,7 +29,6 @@ from orch_integration_lightning import (
     device_batches,
     log_replay,
     loggers,
-    provisional_checkpoints,
     setup_hooks,
     unsupported_settings,
 )
@@ -350,10 +349,7 @@ class OnOrch(MixedIn):
             self._trainer._results.batch_size = batch.size
 
     def _end_epoch(self, end: Callable[[], None]) -> None:
-        """Run Lightning's end-of-epoch code, `end`, or leave the epoch loop without it if the job's epochs are over.
-
-        If the job was stopped in the middle of an epoch, that code runs only after the job is resumed.
-        """
+        """Run Lightning's end-of-epoch code, `end`, or leave the epoch loop without it if the job's epochs are over."""
         if self._epochs.is_over:
             raise StopIteration  # leaves the loop over epochs
         end()
@@ -371,15 +367,7 @@ class OnOrch(MixedIn):
         self.run.log()
         if self.processes == 1:
             self.training.session.leave_end_to_main()
-        unsaved = [
-            callback
-            for callback in self._trainer.checkpoint_callbacks
-            if getattr(callback, "last_model_path", None) == ""
-        ]
         call_hooks()
-        if self.training.session.is_stopped and self.run.is_main:
-            for path in filter(None, (callback.last_model_path for callback in unsaved)):
-                provisional_checkpoints.mark(path)
 
     def teardown(self) -> None:
         for owner, name in self._replaced:

@@ -7,7 +7,6 @@ from typing import Any
 
 from orch_adapters import claim_folder, say, warn_of_other_path
 from orch_core import Run
-from orch_integration_lightning import provisional_checkpoints
 from orch_runtime.api.training import adapter_session, current
 
 PATH_SETTINGS = ("dirpath", "filename", "CHECKPOINT_NAME_LAST")  # of a ModelCheckpoint
@@ -65,7 +64,6 @@ class Files:
                 part = f"{path}.part"
                 write(part)
                 os.replace(part, path)
-                provisional_checkpoints.unmark(path)
             return str(path)
 
         warn_of_other_path(self._run, path, self.once(act))
@@ -79,6 +77,6 @@ class Files:
         """Return whether a checkpoint's name is taken. This replaces the method `file_exists` of `callback`."""
 
         def look() -> bool:
-            return bool(callback._fs.exists(filepath)) and not provisional_checkpoints.is_marked(filepath)
+            return bool(callback._fs.exists(filepath))
 
         return bool(self._run.once(look)) if self._is_shared() else look()

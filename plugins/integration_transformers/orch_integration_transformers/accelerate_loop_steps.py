@@ -186,9 +186,6 @@ class CustomLoops:
                 training.state.hold()  # if this was the last epoch, a worker that joins runs the code after it
         self._is_asking = True
         self._repeater.end_pass(sys._getframe(2))
-        session = training.session
-        if session.is_epoch_interrupted and session.spec.checkpoint:
-            self.epochs.leave_script()
 
     def _original_loader(self, loader: Any) -> Any:
         """Return the original loader if `loader` came from ``skip_first_batches(..., 0)``, and otherwise `loader`.

@@ -24,7 +24,6 @@ from orch_adapters import (
     adapter_session,
     fingerprints,
     listed,
-    say,
     scopes_of,
     script_frames,
     shift_readers,
@@ -127,8 +126,6 @@ class ScriptEpochs:
         self._outer = at
         self._control.postpone_state()
         if self._next_epoch() is None:
-            if self._training.is_stopped:
-                self.leave_script()
             return
         self._is_unread = True
         self._lacks_state = not installs
@@ -367,9 +364,13 @@ class ScriptEpochs:
         assert self._training is not None
         self._next_epoch()
         self.has_ended = True
-        if self._training.is_stopped or not self._run.is_main:
-            say(self._run, "the job was stopped, so the script exits within its loop: `orch resume` runs the rest")
+        if not self._run.is_main:
             sys.exit(0)
+        if self._training.is_stopped:
+            raise LoopError(
+                "the script does not leave its loop when the batches end, so the code after it cannot run before "
+                "training is complete: `orch resume` continues, and `orch checkpoint export` has the present weights"
+            )
         raise LoopError(
             "training has finished while the main worker was being replaced, and the new one cannot leave the script's "
             "loop without a batch, so the code after it has not run: `orch checkpoint export` has the final weights"

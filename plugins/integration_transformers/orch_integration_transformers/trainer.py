@@ -31,6 +31,7 @@ from orch_integration_transformers.per_worker_batches import CountsRanks
 from orch_integration_transformers.steps import Placeholder, Steps, TrainLoader
 from orch_integration_transformers.trainer_state import OWN, Callbacks, Counters, TrainerHistory
 from orch_runtime.api.patches import Patch
+from orch_runtime.api.training import ScriptStopped
 
 PATCH = Patch(
     "transformers.Trainer.{train,is_local_process_zero,__class__}",
@@ -277,12 +278,10 @@ class Handler(MixedIn, CallbackHandler):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
         """Run the callbacks, after clearing the stop flag that the Trainer sets when an epoch had no batch.
 
-        An epoch has no batch if, for example, the job resumes at its end. After a stop, the resumed job runs them.
+        An epoch has no batch if, for example, the job resumes at its end.
         """
         if self.job.is_exhausted:  # the Trainer's checkpoints record this flag, which only orch has set
             control.should_epoch_stop = self.job.is_exhausted = False
-        if self.job.training.session.is_epoch_interrupted:
-            return control
         control.should_training_stop &= self.job.loader.newest is not None
         return super().on_epoch_end(args, state, control, **options)
 
@@ -330,9 +329,12 @@ class OnOrch(Evaluates):
         elif resume_from_checkpoint or requested:
             say(run, f"training continues from orch's own state of step {run.step}, not from resume_from_checkpoint")
             resume_from_checkpoint = None
-        result = _plain_train(self, resume_from_checkpoint, trial, *args, **options)
-        training.session.begin_results(is_single_process=training.ranks <= 1)
-        return result
+        try:
+            return _plain_train(self, resume_from_checkpoint, trial, *args, **options)
+        except ScriptStopped:
+            if training.ranks <= 1:
+                training.session.leave_end_to_main()
+            raise
 
     # ---------------------------------------------------------------- the Trainer's loop
 

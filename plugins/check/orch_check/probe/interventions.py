@@ -9,7 +9,6 @@ from typing import Any
 
 from orch_check import training_length
 from orch_check.probe import reference_ranks
-from orch_check.probe.imports import IMPORTS
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.probe.training_end import TrainingEnd
 from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, STOP_REQUEST, Instructions, Position
@@ -42,8 +41,6 @@ class Interventions:
         self._end.attach()
         if not self._instructions.runs_end:
             self._end.guard(self._hold_at_end, lambda: self._recorder.steps)
-        if self._exits_at_stop:
-            runtime.report_stop(IMPORTS, self._exit_stopped)
 
     def attach(self, torch: Any) -> None:
         """Register the hooks, once torch has been imported."""
@@ -103,7 +100,7 @@ class Interventions:
             self._hold()
 
     def _exit_stopped(self) -> None:
-        """Let a stopped job end as usual, but without the rest of the script, so that the check can resume it."""
+        """Let a stopped job end as usual, but without the script's `finally` blocks, which may write files."""
         if not self._is_exiting:  # the exit ends training, which calls `_hold_at_end`
             self._is_exiting = True
             runtime.exit_script()

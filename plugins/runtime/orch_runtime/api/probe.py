@@ -75,27 +75,6 @@ def report_training_end(imports: ImportHooks, ended: Callable[[], None], left: C
     _call_before(imports, "orch_runtime.worker.loops.epoch_loop", "Epochs._leave_early", left)
 
 
-def report_stop(imports: ImportHooks, report: Callable[[], None]) -> None:
-    """Call `report` when a stop has ended a loop over batches, before the script's code after that loop."""
-
-    def patch() -> None:
-        from orch_runtime.worker.loops.batch_loop import BatchLoop
-
-        plain = BatchLoop.batches
-
-        def batches(loop: BatchLoop, *args: Any, **options: Any) -> Iterator[Any]:
-            return then_report(loop, plain(loop, *args, **options))
-
-        def then_report(loop: BatchLoop, remaining: Iterator[Any]) -> Iterator[Any]:
-            yield from remaining
-            if loop.was_stopped:
-                report()
-
-        BatchLoop.batches = batches  # type: ignore[method-assign, assignment]
-
-    imports.after(_RUN, patch)
-
-
 def report_end_on_main(imports: ImportHooks, report: Callable[[], None]) -> None:
     """Call `report` if an adapter lets only the main worker run the script's code after training."""
 
@@ -127,21 +106,12 @@ def end_training() -> None:
 
 
 def exit_script() -> None:
-    """End this worker's training and its process, without the script's remaining code, `finally` blocks and handlers.
-
-    Call this only between two loops over batches, on all workers.
-    """
+    """End the training and the process of a stopped worker, without the script's `finally` blocks and exit handlers."""
     from orch_runtime.worker.loops.epoch_loop import Epochs
 
     session = _session()
     assert session is not None
-    position = session.loops.position
-    if position.in_epochs:  # as if the script left its loop over epochs, whose iterable only the script has
-        position.in_epochs = False
-        Epochs(session.loops.batch_loop, 0, (0, 0))._leave_early()
-    elif not position.has_ended and session.loops.guard.pending_end is None:  # the loop has run out
-        Epochs(session.loops.batch_loop, 0, (0, 0))._end()
-    session.at_script_end.clear()  # the adapters' checks are for a script that has reached its last line
+    Epochs(session.loops.batch_loop, 0, (0, 0))._end()  # only the script has the iterable of its loop
     session.exit_script()
 
 
@@ -202,8 +172,8 @@ def is_asked_to_stop() -> bool:
 
 
 def is_stopped() -> bool:
-    """Return whether this worker's training is over because the job was asked to stop."""
-    return (session := _session()) is not None and is_worker() and session.steps.end_reason == "stop"
+    """Return whether a stop of the job is ending this worker's script."""
+    return (session := _session()) is not None and session.loops.position.is_stopped
 
 
 def epoch() -> int:

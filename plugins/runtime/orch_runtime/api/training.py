@@ -38,6 +38,7 @@ from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_in
 from orch_runtime.worker.loops.accumulation import StepInputs
 from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage
+from orch_runtime.worker.loops.loop_guard import ScriptStopped
 from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
 from orch_runtime.worker.outputs.open_writers import open_for_writing

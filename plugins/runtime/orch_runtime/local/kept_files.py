@@ -14,7 +14,7 @@ import itertools
 import json
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import StrEnum
@@ -100,14 +100,10 @@ class KeptFiles:
                 paths += [fields["path"]] if fields["owner"].startswith(owner) else []
         return paths
 
-    def put_back(
-        self, paths: Iterable[str], in_use: Collection[str] = (), is_obsolete: Callable[[], bool] = lambda: False
-    ) -> list[Returned]:
+    def put_back(self, paths: Iterable[str], in_use: Collection[str] = ()) -> list[Returned]:
         """Restore the files at `paths` from their backups, and return a description of each outcome.
 
-        `in_use` lists the paths that this process has open. Those files are never renamed. If `is_obsolete` returns
-        True, the present file is deleted first, whatever the backup's policy. It is called while no other process can
-        restore files.
+        `in_use` lists the paths that this process has open. Those files are never renamed.
         """
         restored = []
         for path in sorted(paths):
@@ -118,8 +114,6 @@ class KeptFiles:
                     fields = json.loads(note.read_bytes())
                     clash = Clash(fields["clash"])
                     kept = fields["kept"]
-                    if os.path.lexists(kept) and os.path.lexists(path) and is_obsolete():
-                        os.unlink(path)
                     difference = _put_back(path, kept, clash, is_copy=fields["is_copy"], is_in_use=path in in_use)
                     if os.path.lexists(kept):
                         os.unlink(kept)

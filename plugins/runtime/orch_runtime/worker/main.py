@@ -18,10 +18,9 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cache, partial
-from pathlib import Path
 
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
@@ -48,7 +47,7 @@ from orch_runtime.worker.failures import script_errors
 from orch_runtime.worker.failures.device_guard import DeviceGuard
 from orch_runtime.worker.internals import import_effects, split_by_rank
 from orch_runtime.worker.internals.import_hooks import ImportHooks
-from orch_runtime.worker.process import journal
+from orch_runtime.worker.process import journal, leftover_threads
 from orch_runtime.worker.process.settings import WorkerSettings, read_settings
 from orch_runtime.worker.script_api import missing_init
 from orch_runtime.worker.script_api.run import attach as attach_run
@@ -60,12 +59,7 @@ from orch_runtime.worker.view.local_rank_thread import LocalRankThread
 from orch_runtime.worker.view.lockstep_bridges import FirstRankBridge, OtherRankBridge
 from orch_runtime.worker.view.shutdown import ignore_signal
 
-LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
-BUSY_BYTES = 1 << 20  # read or written within LINGER_S, by a thread or an exit handler that is saving or uploading
-BUSY_S = 1800.0  # the longest wait for such a thread or exit handler
-CUT_OFF = (
-    b"orch: the script has ended, so its remaining threads and exit handlers are stopped; wait for them in the script\n"
-)
+LINGER_S = 5.0  # for the threads and exit handlers of a script that has failed
 FLUSH_S = 0.2
 NO_FALLBACK = (
     "orch: --recut-after has cut the batch into {shards} larger shards instead of {full}, and no other worker could "
@@ -110,21 +104,26 @@ def main(argv: Sequence[str]) -> int:
         attach_run(session)
         session.exit_script = partial(_exit_script, control, session, flush)
         code = _execute(setting, control, session, bridge, argv)
-        _conclude(control, code)
+        _conclude(setting, control, code)
     return code
 
 
-def _conclude(control: Control, code: int) -> None:
+def _conclude(setting: WorkerSettings, control: Control, code: int) -> None:
     """Prepare this process to exit after its script has ended with the exit code `code`.
 
-    This updates the worker's final report. After a success, it waits for the worker's other processes. It then starts a
-    timer that forces the exit if leftover threads keep the process alive.
+    This updates the worker's final report. After a success, it waits for the worker's other processes, and the script's
+    threads and exit handlers may finish. After a failure they get only a few seconds, because the job is ending.
     """
     if isinstance(control, ControlThread):
         control.update_exit_report()
-    if not code:
+    if code:
+        timer = threading.Timer(LINGER_S, os._exit, (code,))
+        timer.name = "orch-linger"
+        timer.daemon = True
+        timer.start()
+    else:
         local_ranks.current().await_exits()
-    _start_exit_timer(code)
+        leftover_threads.watch(lambda why: leave(setting, 1, why, flush=lambda: None))
 
 
 def _exit_script(control: Control, session: Session, flush: Callable[[], None]) -> None:
@@ -135,7 +134,7 @@ def _exit_script(control: Control, session: Session, flush: Callable[[], None]) 
     """
     session.outputs.stop()
     session.settle()
-    _conclude(control, 0)
+    _conclude(session.setting, control, 0)
     flush()
     weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # removes this process's temporary folders
     multiprocessing.util._exit_function()  # type: ignore[attr-defined]  # ends its child processes
@@ -369,38 +368,6 @@ def _signals() -> socket.socket:
 
 
 _ends: list[socket.socket] = []
-
-
-def _start_exit_timer(code: int) -> None:
-    """Start a timer that forces this process to exit with `code`. Call this when the script has ended.
-
-    Threads that the script has left running could otherwise keep the process alive. If `code` is 0, the timer grants
-    extra time while the process is still reading or writing data.
-    """
-    threading.Thread(target=_exit_when_idle, args=(code,), name="orch-linger", daemon=True).start()
-
-
-def _exit_when_idle(code: int) -> None:
-    until = time.monotonic() + (0 if code else BUSY_S)
-    is_busy = True
-    while is_busy:
-        before = _transferred_bytes()
-        time.sleep(LINGER_S)
-        is_busy = _transferred_bytes() - before >= BUSY_BYTES and time.monotonic() < until
-    if not code:
-        with suppress(OSError):
-            os.write(2, CUT_OFF)
-    os._exit(code)
-
-
-def _transferred_bytes() -> int:
-    """Return a number that grows while this process reads or writes data, or 0 if Linux does not provide it.
-
-    It is the sum of all counters in /proc/self/io, because only some of them advance during one long system call.
-    """
-    with suppress(OSError):
-        return sum(map(int, Path("/proc/self/io").read_text().split()[1::2]))
-    return 0
 
 
 def _end_now(codes: list[int]) -> None:

@@ -67,6 +67,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     coverage: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
     # what the script has logged outside of passes since the previous step: see `differing_logs.py`
     logged_outside: Mapping[str, tuple[int, float]] = field(default_factory=dict)
+    interrupts: bool = False  # it votes to `stop` only because the job was stopped from outside
 
 
 EMPTY_PART = BarrierPart()
@@ -137,6 +138,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         **({"coverage": [[shard, dict(values)] for shard, values in part.coverage.items()]} if part.coverage else {}),
         **({"outside": {name: [*row] for name, row in part.logged_outside.items()}} if part.logged_outside else {}),
         **({"forms": part.forms} if part.forms else {}),
+        **({"interrupts": True} if part.interrupts else {}),
         **({"compares": True} if part.compares else {}),
         **({"missed_save": True} if part.missed_save else {}),
         **({"scored": True} if part.is_scored else {}),
@@ -170,6 +172,7 @@ def decode(raw: Any) -> BarrierPart:
             inexact=str(raw.get("inexact", "")),
             missed_save=bool(raw.get("missed_save")),
             is_scored=bool(raw.get("scored")),
+            interrupts=bool(raw.get("interrupts")),
             compares=bool(raw.get("compares")),
             sent_too_early=bool(raw.get("misled")),
             frozen=str(raw.get("frozen", "")),

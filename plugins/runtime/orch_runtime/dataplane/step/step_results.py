@@ -112,6 +112,11 @@ class Decision:
         return any(part.stop for part in self.parts)
 
     @property
+    def interrupts(self) -> bool:
+        """Whether a stop from outside ends the script. A script that has itself asked to stop finishes instead."""
+        return self.stop and all(part.interrupts for part in self.parts if part.stop)
+
+    @property
     def reset(self) -> tuple[Shard, ...]:
         """The shards whose per-shard state in the sync strategy, such as compression residuals, has been lost."""
         return tuple(sorted(shard for part in self.parts for shard in part.reset))

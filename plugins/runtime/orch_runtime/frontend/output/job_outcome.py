@@ -62,6 +62,7 @@ class End:
     by_guard: bool = False  # the guard has stopped the job, and `command` has any options that get past that
     short_command: str = ""  # `orch resume NAME` if that does the same as `command`, and otherwise ""
     upload_command: str = ""  # set while the final checkpoint is only in the job's folder, and not in the job's store
+    export_command: str = ""  # writes the weights of a stopped job, whose script has not reached its own final save
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
@@ -69,7 +70,8 @@ class End:
     def words(self) -> list[str]:
         """Return the lines that show the user what was saved and which commands to run next."""
         upload = [f"to upload the final checkpoint: {self.upload_command}"] if self.upload_command else []
-        return [*self._about_resuming(), *upload]
+        export = [f"to get the weights: {self.export_command}"] if self.export_command else []
+        return [*self._about_resuming(), *export, *upload]
 
     def _about_resuming(self) -> list[str]:
         if self.how == JobStatus.FINISHED:
@@ -132,6 +134,9 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     final = str((summary or {}).get("final_checkpoint", ""))
     if local_copies.is_copy(final) and Path(final, manifests.MANIFEST).exists():
         ended = replace(ended, upload_command=final_state.upload_command(final, described))
+    is_stopped = ended.how in (JobStatus.STOPPED, JobStatus.INTERRUPTED)
+    if is_stopped and saved is not None and not traits_of(ended.mode).script_saves:
+        ended = replace(ended, export_command=resume_command.exporting(described, saved.step))
     return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)
 
 

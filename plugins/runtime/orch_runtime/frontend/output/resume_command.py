@@ -125,6 +125,12 @@ def by_name(job: JobFile) -> str:
     return _shell_command(job, ("resume", job.job))
 
 
+def exporting(job: JobFile, step: int | None) -> str:
+    """Return a shell command that writes the weights of a job's newest checkpoint, which is from `step`, to a file."""
+    file = f"{job.job}.safetensors" if step is None else f"{job.job}-step-{step}.safetensors"
+    return _shell_command(job, ("checkpoint", "export", "--job", job.job, file))
+
+
 def _shell_command(job: JobFile, words: Sequence[str]) -> str:
     """Return a shell command that runs `orch` with the arguments `words` in the job's working directory."""
     program = program_name()

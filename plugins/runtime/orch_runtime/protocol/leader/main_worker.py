@@ -127,6 +127,13 @@ def owes_end(cluster_state: ClusterState) -> bool:
     return has_duties and is_missing(cluster_state, cluster_state.ended)
 
 
+def missed_end(cluster_state: ClusterState, wall: float) -> Failure | None:
+    """Return a failure if `orch stop --finish` has asked for the script's end, and the main worker has not run it."""
+    if cluster_state.runs_end and owes_end(cluster_state):
+        return Failure(_newest(cluster_state), "exit", INCOMPLETE, at=wall)
+    return None
+
+
 def restarts_for_end(cluster_state: ClusterState) -> bool:
     """Return whether new workers are starting from the final checkpoint, only to run the rest of the script."""
     return cluster_state.is_rolling_back and cluster_state.rollbacks[-1].reason == REPEATS_END

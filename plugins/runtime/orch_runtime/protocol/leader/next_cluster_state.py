@@ -193,11 +193,11 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     coordinator adds another event to the job's history.
     """
     match name:
+        case "stop" if cluster_state.stop:
+            return cluster_state
         case "stop":
-            how = args.get("how", "stopped")
-            return (
-                cluster_state if cluster_state.stop else _next_revision(cluster_state, stop(cluster_state, how, wall))
-            )
+            stopped = stop(cluster_state, args.get("how", "stopped"), wall)
+            return _next_revision(cluster_state, replace(stopped, runs_end=args.get("finish") == "yes"))
         case "checkpoint":
             return checkpoint_schedule.order_now(cluster_state, wall)
         case "restore":
@@ -451,7 +451,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     )
     failure = None
     if final_status is JobStatus.STOPPED:
-        failure = cluster_state.deferred_failure
+        failure = cluster_state.deferred_failure or main_worker.missed_end(cluster_state, wall)
     elif final_status is JobStatus.FINISHED and main_worker.is_missing(cluster_state, cluster_state.ended):
         can_start = _can_repeat_end(cluster_state, observed, now)
         cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)
@@ -460,7 +460,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         return _failed(cluster_state, failure, wall)
     if cluster_state.finished is None:
         return cluster_state
-    if main_worker.owes_end(cluster_state):  # the user has stopped the job
+    if main_worker.owes_end(cluster_state) and not cluster_state.finished.stopped:  # stopped in the script's end
         cluster_state = cluster_state.with_event(wall, EventKind.INCOMPLETE, main_worker.INCOMPLETE)
     return replace(cluster_state, status=final_status).with_event(wall, EventKind.ENDED, f"the job is {final_status}")
 

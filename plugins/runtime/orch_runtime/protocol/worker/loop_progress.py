@@ -5,6 +5,8 @@ from enum import Enum
 
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Step
 
+INTERRUPTED = "interrupted"  # see `LoopProgress.end_reason`
+
 
 class Stage(Enum):
     """The part of the training loop that the script is in."""
@@ -22,9 +24,9 @@ class LoopProgress:
     stage: Stage = Stage.BETWEEN
     # the last step that the script applied; BEFORE_FIRST_STEP with State(0), None without a state
     applied: Step | None = None
-    end_reason: str = (
-        ""  # why training has ended: "steps" (all done), "stop" (on request), "left" (script left its loop)
-    )
+    # Why training has ended: "steps" (all are done), "left" (the script has left its loop), "stop" (on request, and the
+    # script runs to its end) or INTERRUPTED (the job was stopped from outside, so the script ends within its loop).
+    end_reason: str = ""
 
     # These describe the latest boundary between two steps: see `Stepper.begin`.
     may_pause: bool = True

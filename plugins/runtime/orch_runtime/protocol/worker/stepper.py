@@ -46,7 +46,7 @@ from orch_runtime.protocol.sharding.optimizer_holders import nothing
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.sharding.summation_tree import maximal
 from orch_runtime.protocol.worker.catch_up_progress import CatchUp
-from orch_runtime.protocol.worker.loop_progress import LoopProgress, Stage
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED, LoopProgress, Stage
 from orch_runtime.protocol.worker.state_share import StateShare
 from orch_runtime.protocol.worker.step_progress import LastStep, StepProgress
 from orch_runtime.protocol.worker.stepper_requests import Departure, Requests
@@ -506,6 +506,7 @@ class Stepper:
         costs: Sequence[int],
         *,
         stop: bool,
+        interrupts: bool = False,
         resharding: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
         keeps: bool = False,
@@ -517,6 +518,7 @@ class Stepper:
             shard_state: The shards whose strategy state this member holds after the step.
             costs: The time per pass that each member reported at the end of the step.
             stop: Whether the members end training with this step.
+            interrupts: Whether they also end their scripts, because the job was stopped from outside.
             resharding: The newest request to change the number of shards that all members have received. The change
                 applies from the next step.
             ended_in: The view in which the members completed the step.
@@ -530,7 +532,7 @@ class Stepper:
         self.share.shards = shard_state
         self.last_step.ended_in = ended_in
         self.last_step.keeps_sums = keeps
-        self._leave_inner(step, costs, stop=stop, resharding=resharding)
+        self._leave_inner(step, costs, stop=stop, interrupts=interrupts, resharding=resharding)
         self._update_readiness()
         return True
 
@@ -540,6 +542,7 @@ class Stepper:
         costs: Sequence[int],
         *,
         stop: bool,
+        interrupts: bool = False,
         now: float,
         resharding: Resharding | None = None,
         ended_in: ViewNumber = ViewNumber(0),
@@ -554,16 +557,18 @@ class Stepper:
         self.share.shards = ()
         self.last_step.ended_in = ended_in
         self.last_step.keeps_sums = False
-        self._leave_inner(step, costs, stop=stop, resharding=resharding)
+        self._leave_inner(step, costs, stop=stop, interrupts=interrupts, resharding=resharding)
 
-    def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, resharding: Resharding | None) -> None:
+    def _leave_inner(
+        self, step: Step, costs: Sequence[int], *, stop: bool, interrupts: bool, resharding: Resharding | None
+    ) -> None:
         assert step == self.loop.next_step, f"step {step} was applied after {self.loop.applied}"
         self.last_step.shards = self.shards
         self.loop.stage = Stage.OUTER
         self.loop.applied = step
         self.work.clear()
         if stop:
-            self.loop.end_reason = "stop"
+            self.loop.end_reason = self.loop.end_reason or (INTERRUPTED if interrupts else "stop")
         self.last_step.reassigned = self.view.assignments is not None and self.view.assignments.applied(step, costs)
         present = Resharding(self.resharding_number, self.shards)
         resharding = self.requests.resharding_after(present, resharding, learns=self.work.learns)

@@ -32,12 +32,14 @@ class Instructions:
     writes_frozen: bool = False  # see WRITES_FROZEN
     has_leavers: bool = False  # a member exits as soon as others hold the state
     is_preempted: bool = False  # a member leaves without having been drained, so it has little time
+    runs_end: bool = False  # see `ClusterState.runs_end`
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
         recutting = cluster_state.recutting
         return cls(
             stop=bool(cluster_state.stop),
+            runs_end=cluster_state.runs_end,
             end_at=cluster_state.end_at,
             resharding=cluster_state.cut,
             save=cluster_state.save,
@@ -65,10 +67,12 @@ class Requests:
     save: int = 0  # the newest checkpoint request
     restore: tuple[str, ...] = ()  # checkpoints to resume from
     update_hold: Hold | None = None
+    runs_end: bool = False  # see `ClusterState.runs_end`
 
     def set_instructions(self, instructions: Instructions) -> None:
         """Update this record with the leader's newest requests, such as to stop training or to write a checkpoint."""
         self.stop = self.stop or instructions.stop
+        self.runs_end = self.runs_end or instructions.runs_end
         self.end_at = instructions.end_at
         self.save = instructions.save
         self.restore = instructions.restore
@@ -98,8 +102,17 @@ class Requests:
 
         The members exchange their votes at the end of the step, because some may not know the final step yet.
         """
-        is_last_step = wanted if self.end_at is None else step + 1 >= self.end_at
-        return is_last_step or self.stop
+        return self._is_scripts_last(step, wanted=wanted) or self.stop
+
+    def interrupts(self, step: Step, *, wanted: bool) -> bool:
+        """Return whether this member's vote to end with `step` is also a vote to skip the rest of the script.
+
+        That is so if only a request to stop the job ends training. The arguments are those of :meth:`votes_to_end`.
+        """
+        return self.stop and not (self.runs_end or self._is_scripts_last(step, wanted=wanted))
+
+    def _is_scripts_last(self, step: Step, *, wanted: bool) -> bool:
+        return wanted if self.end_at is None else step + 1 >= self.end_at
 
     def resharding_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
         """Return the request that determines the number of shards from the next step on.

@@ -158,7 +158,7 @@ class BatchLoop:
         self.in_inner = False
         self.inner_done = False  # the current batch's inner loop has ended
         self.had_gradient = False  # some pass of this worker has produced a gradient
-        self.was_stopped = False  # a stop has ended a loop, and its checkpoint precedes the code after that loop
+        self.end_if_stopped: Callable[[], None] = lambda: None  # see `Epochs`, which sets it
         self.is_open = False  # the newest loop has not ended
         self._call = ""  # the API call that began the newest loop
         self._is_reported = True  # the newest step's metrics have been reported
@@ -194,6 +194,7 @@ class BatchLoop:
         position = self._position
         if position.loops_begun and not position.is_exhausted and position.is_over:  # ended in the previous loop
             self.is_open = False
+            self.end_if_stopped()
             return
         self._begin_loop(loader)
         order = loader.order
@@ -226,12 +227,12 @@ class BatchLoop:
         if not position.is_cursor_past_loop:
             cursor = position.cursor_at(position.next_start)
             steps.leave_batches(cursor, whole=position.is_exhausted, is_over=position.is_over)
-            self.was_stopped = steps.end_reason == "stop" and not (position.is_exhausted and steps.history.irregular)
-            if self.was_stopped:
-                is_complete = position.is_exhausted or position.reached_max_steps
-                self.context.reporter.epoch_stopped(is_cut_short=position.is_own_loop and not is_complete)
-            if self.was_stopped and not cursor.is_epoch_start:
-                self._unsaved.stop_within_epoch()
+            # An irregular epoch can be saved only after its closing code, so a whole one runs that code first.
+            is_whole_and_unsaved = position.is_exhausted and steps.history.irregular
+            if steps.end_reason and not is_whole_and_unsaved:
+                if not cursor.is_epoch_start:
+                    self._unsaved.stop_within_epoch()
+                self.end_if_stopped()
         seed_all(after_seed(self.context.spec.seed, position.epoch, position.loops_begun), self.context.generator)
 
     def _begin_loop(self, loader: Loader) -> None:

@@ -6,6 +6,9 @@ epoch cannot alter that state.
 
 In some jobs orch cannot predict an epoch's steps (see :mod:`orch_runtime.worker.loops.batch_loop`). A joiner then waits
 for the next epoch, and additionally loads the state before the code at the top of that epoch runs.
+
+If the job is stopped from outside, the script's next request for a batch or an epoch ends training, and raises
+:class:`ScriptStopped`. So the script never takes half an epoch or half a training for a whole one.
 """
 
 import re
@@ -18,6 +21,7 @@ from orch_runtime.worker.data.seeds import epoch_seed, seed_all
 from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.batch_loop import BatchLoop
+from orch_runtime.worker.loops.loop_guard import ScriptStopped
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.user_code.loadable_code import has_library_for_orch, may_mention
 from orch_runtime.worker.view.control_bridge import Ended
@@ -79,7 +83,10 @@ class Epochs:
             try:
                 steps.starting_point.join()
             except Ended:
+                if steps.is_stopped_from_outside:
+                    raise ScriptStopped from None
                 return
+        self._batch_loop.end_if_stopped = lambda: self._end_if_stopped(is_in_epoch=True)
         context.double_resume.check_epochs(self._count, position.max_steps)
         if any(self._begins_at):
             steps.starting_point.begin_at(*self._begins_at)
@@ -122,9 +129,23 @@ class Epochs:
             raise
         finally:
             observers.close()
+        self._end_if_stopped(is_in_epoch=False)
         position.in_epochs = False
         self._end()
         context.kept_variables.assign_between_epochs(sys._getframe(1))
+
+    def _end_if_stopped(self, *, is_in_epoch: bool) -> None:
+        """End training and raise ScriptStopped, if the job was stopped from outside before training was complete."""
+        position = self._position
+        is_complete = position.reached_max_steps or position.epoch >= (position.max_epochs or 0)
+        if is_complete or not self._steps.ending.ends_script():
+            return
+        if is_in_epoch and position.is_exhausted:
+            position.epoch += 1  # for the summary, which counts the epochs whose batches are done
+        position.in_epochs = False
+        position.is_stopped = True
+        self._end()
+        raise ScriptStopped
 
     def _check_for_own_loader(self) -> None:
         """Warn or fail if the script has trained for a whole epoch on batches that did not come from orch.
@@ -149,7 +170,8 @@ class Epochs:
         usually exits. At the latest, the wait happens when the script next calls orch, or ends normally.
         """
         position = self._position
-        if self._guard.fault is not None or self._guard.has_failed or self._steps.history.training is None:
+        has_failed = self._guard.fault is not None or self._guard.has_failed
+        if has_failed or position.has_ended or self._steps.history.training is None:
             return
         position.epoch += position.is_exhausted
         is_complete = position.reached_max_steps or position.epoch >= (position.max_epochs or 0)

@@ -52,7 +52,7 @@ class Gathering:
         After training has ended, the list contains only this worker's value.
         """
         self._loops.check_between_steps("run.gather()")
-        if self._steps.end_reason:
+        if not self._steps.may_exchange:
             return [value]
         if self._loops.context.mesh.slices == 1:
             return [*self._gather(value, "run.gather()").values()]

@@ -11,6 +11,16 @@ from typing import Any
 from orch_core.contracts.errors import LoopError
 
 
+class ScriptStopped(SystemExit):
+    """The exception that ends the script within its loop, once a job that was stopped from outside has saved its state.
+
+    As after Ctrl-C in plain Python, `finally` blocks and exit handlers run, and the code after the loop does not.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(0)
+
+
 class LoopGuard:
     """A record of the first error in the training loop, which is raised again if the script swallows it.
 
@@ -34,8 +44,10 @@ class LoopGuard:
     def remember(self, error: BaseException) -> Any:
         """Store `error` if it is the training loop's first error, and return the first error.
 
-        Later errors are ignored, because they are consequences of the first.
+        Later errors are ignored, because they are consequences of the first. The end of a stopped script is no error.
         """
+        if isinstance(error, ScriptStopped):
+            return error
         if self.fault is None:
             self.fault = error
         return self.fault

@@ -34,6 +34,7 @@ class LoopPosition:
         self.preinstalls = True  # the code before an epoch's first batch sees a state that has arrived
         self.in_evaluation = False
         self.has_ended = False  # this worker has waited for the end of training, or is waiting for it
+        self.is_stopped = False  # a stop from outside has ended the script within its loop
         self.left_because = ""  # why the script left its loop over epochs; cleared when it waits for the end
         self.epoch = 0
         self.loader: Loader | None = None  # of the newest loop over batches

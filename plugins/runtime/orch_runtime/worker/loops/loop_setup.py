@@ -328,7 +328,7 @@ class LoopSetup:
         if self._pass.report is not None:
             raise self.wrong(f"{call} in a pass: call it in the outer body, or between the loops over batches")
         steps = self.steps
-        return self.position.in_epochs and steps.applied is not None and steps.applied >= 0 and not steps.end_reason
+        return self.position.in_epochs and steps.applied is not None and steps.applied >= 0 and steps.may_exchange
 
     def check_between_steps(self, call: str) -> None:
         """Raise LoopError unless the script is at a point where workers can exchange values.
@@ -349,7 +349,7 @@ class LoopSetup:
         number = _number("run.sum()", value)
         steps = self.steps
         self.check_between_steps("run.sum()")
-        if steps.end_reason:
+        if not steps.may_exchange:
             return math.nan  # the other workers may have left their loops already
         number = math.fsum(self.gather_slices("run.sum()", number)) if self.context.sliced is not None else number
         if (known := steps.epoch.recall()) is None:

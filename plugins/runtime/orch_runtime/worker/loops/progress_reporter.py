@@ -114,19 +114,10 @@ class Reporter:
     def tell_phases(self, phases_ms: Mapping[str, float]) -> None:
         self._bridge.tell(phases_ms=phases_ms)
 
-    def epoch_stopped(self, *, is_cut_short: bool) -> None:
-        """Record that a request to stop the job has ended the script's loop over batches.
-
-        The script's code after that loop runs now, and will run again when the job is resumed. `is_cut_short` means
-        that the script's own loop had batches left to train on.
-        """
-        self._outputs.stop_epoch(is_cut_short=is_cut_short and self._bridge.news.is_stopped)
-
     def finished(self, resumed_at: GlobalStep) -> None:
         """Record that all workers have agreed to end training. Without `orch run`, also write the job's summary."""
         done = self._bridge.read().status.done
-        is_complete = done is not None and not done.stopped  # the request to stop may have come after the last step
-        self._outputs.end_training(is_stopped=self._bridge.news.is_stopped and not is_complete)
+        self._outputs.end_training()
         if self._guard is not None:
             self._guard.training_ended()
         if done is not None:

@@ -10,8 +10,5 @@ script before its training loop, and the *main worker* is `w0`. :mod:`.script_ou
 * :mod:`.setup_retry` retries a set-up that fails because output files exist. :mod:`.hidden_paths` then hides them.
 * :mod:`.own_checkpoints` keeps a set-up from loading checkpoints that the script has saved itself.
 * :mod:`.interrupted_block` decides whether it is safe to repeat the code in which the main worker has died.
-* :mod:`.stopped_epoch` removes log lines about an unfinished epoch when a stopped job resumes.
-* :mod:`.replaced_at_stop` restores the files that were overwritten after such an epoch.
-* :mod:`.stopped_results` warns if a stopped job saves a partly trained model, and lets the resumed job replace it.
 * :mod:`.differences` warns about files that may still differ from those of a run without failures.
 """

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntFlag, auto
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from orch_core.contracts.ids import MAIN
 
@@ -43,21 +43,10 @@ class Use(IntFlag):
     APPENDED_AT_END = auto()
     MOVED_AT_END = auto()  # the new name of training's output
     REWRITTEN = auto()  # a log that training itself truncates from time to time
-    CREATED_AT_STOP = auto()  # a folder created after a stop, by end-of-epoch code that the resumed job runs again
+    CREATED_AT_STOP = auto()  # in records of release 0.1: a folder that the resumed job creates again
     MOVED_IN_SETUP = auto()  # the new name of something that is older than the job
     CLOSED = auto()  # an UNWATCHED file that the main worker had closed when a later step began
     REOPENED = auto()  # written again after it was CLOSED
-
-
-class Provisional(NamedTuple):
-    """The location of log lines that the script appended to a file after the user had stopped the job at `step`.
-
-    They begin at offset `start`. They describe an unfinished epoch, so the resumed job removes them.
-    """
-
-    step: int
-    start: int
-    checksum: int | None
 
 
 class OutputRecord:
@@ -72,8 +61,6 @@ class OutputRecord:
         began_at: The Unix time at which the job first started, before any resume.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether the script trains through a framework such as Lightning, and not with orch's own API.
-        provisional: For each log file, the location of the lines that were appended while the job was being stopped.
-            The resumed job writes those lines again.
         warnings: The warnings about output files so far. The dictionary serves as an ordered set.
     """
 
@@ -90,7 +77,6 @@ class OutputRecord:
         self.began_at = started_at
         self.trained_at = math.inf
         self.is_adapted = False
-        self.provisional: dict[str, Provisional] = {}
         self.warnings: dict[str, None] = {}
         self._pauses: dict[tuple[str, str, float], float] = {}  # the end of each, by slot, folder and beginning
         self._read_bytes: dict[str, int] = defaultdict(int)
@@ -156,9 +142,6 @@ class OutputRecord:
         """
         if self.slot == MAIN or any(slot == self.slot for slot, _, _ in self._pauses):
             self._write({"trains": time.time(), "is_adapted": self.is_adapted})
-
-    def add_provisional(self, path: str, rows: Provisional | None) -> None:
-        self._write({"provisional": path.removeprefix(f"{self.root}/"), "rows": rows})
 
     def add_warning(self, text: str) -> None:
         if text not in self.warnings and len(self.warnings) < WARNINGS_KEPT:
@@ -247,10 +230,6 @@ class OutputRecord:
                 self.is_adapted |= is_adapted
             case {"pause": folder, "since": since}:
                 self._pauses.setdefault((slot, os.path.join(self.root, folder).rstrip("/"), since), math.inf)
-            case {"provisional": path, "rows": None}:
-                self.provisional.pop(os.path.join(self.root, path), None)
-            case {"provisional": path, "rows": rows}:
-                self.provisional[os.path.join(self.root, path)] = Provisional(*rows)
             case {"made": path, "step": step}:
                 self.made_at.setdefault(os.path.join(self.root, path), step)
             case {"link": path, "to": target}:

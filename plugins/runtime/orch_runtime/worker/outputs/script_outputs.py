@@ -24,10 +24,8 @@ from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
-from orch_runtime.worker.outputs.replaced_at_stop import ReplacedAtStop
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
-from orch_runtime.worker.outputs.stopped_results import StoppedResults
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.process.settings import WorkerSettings
 
@@ -138,8 +136,6 @@ class ScriptOutputs:
             self._setup.hide(self._setup.hideable(self._retry.error))
         elif self._checkpoints.is_hiding:
             self._setup.hide_where(self._checkpoints.is_hideable)
-        self._results = StoppedResults(folder / "stopped-results", self._keeper, first_run=record.began_at)
-        self._replaced = ReplacedAtStop(folder, run, self._writers, self._warn)
         self._is_watching = True
 
     @unobserved()
@@ -155,9 +151,6 @@ class ScriptOutputs:
             self._setup.end()
         else:
             self._flush()
-            self._training.stopped_epoch.close(self._position.step())
-            self._replaced.close()
-            self._results.close(is_main=self._block is not None)
             if self._block is not None:
                 self._block.end()
                 self._links.repair()  # a new worker may not have reached its loop
@@ -362,49 +355,18 @@ class ScriptOutputs:
                 if self._block is not None and self._position.step() in CHECKED_STEPS:
                     self._report_writers()
 
-    def stop_epoch(self, *, is_cut_short: bool = False) -> None:
-        """Record that the job is being stopped in the middle of an epoch.
-
-        The script's end-of-epoch code runs now, and will run again in the resumed job. `is_cut_short` means that the
-        user has stopped a loop with batches left, so that this code sees a model which it would otherwise never see.
-        """
-        if not self._is_watching:
-            return
-        self._flush()
-        self._training.stopped_epoch.is_running = True
-        if is_cut_short:
-            self._results.begin(self._position.step())
-            self._replaced.is_running = True
-
     @unobserved()
-    def end_training(self, *, is_stopped: bool = False) -> None:
-        """Record that the code after training begins. `is_stopped` means that the user has stopped the job."""
+    def end_training(self) -> None:
+        """Record that the code after training begins."""
         if not self._is_watching:
             return
         if self._is_in_setup:
             self._end_setup()
         self._flush()
-        self._replaced.is_running = False
-        if is_stopped:
-            self._training.stopped_epoch.is_running = True
-            self._results.begin(self._position.step())
-        else:
-            self._training.stopped_epoch.close(self._position.step())
         if self._block is not None and self._block.present is None:
             self._keeper.adopt(from_all=True)  # from a new worker that is still in its set-up
             self._setup.put_back()
             self.begin_block(END)
-
-    @unobserved()
-    def begin_results(self, *, is_stopped: bool, is_only_writer: bool) -> None:
-        """Record that the framework has returned from training, so that the script may now save its results."""
-        if not self._is_watching or self._block is None:
-            return
-        if is_only_writer:
-            self._results.make_room()
-        if is_stopped:
-            self._results.begin(self._position.step())
-            self._results.note_return()
 
     @contextmanager
     def for_job(self, *, on_all_workers: bool = False) -> Iterator[None]:
@@ -468,7 +430,6 @@ class ScriptOutputs:
         self._writers.flush()
         self._setup.end()
         self._links.repair()
-        self._replaced.restore(first_run=self._record.began_at)
         self._retry.succeed()
         self._record.add_training()
         self._is_in_setup = False
@@ -477,7 +438,6 @@ class ScriptOutputs:
             return
         for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
             self._report(text)
-        self._training.stopped_epoch.remove_rows(self._position.step())
         step = self._position.step()
         logs = self._record.paths(Use.DIRECT | Use.LOG)
         if self._block.logged_at > step and logs:
@@ -512,9 +472,6 @@ class ScriptOutputs:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
-            if is_script:
-                self._results.observe(event)
-                self._replaced.observe(event)
             self._training.observe(event, is_script=is_script)
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))

@@ -11,7 +11,6 @@ from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import InterruptedBlock
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
-from orch_runtime.worker.outputs.stopped_epoch import StoppedEpoch
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,6 @@ class TrainingWrites:
         self._warn = warn
         self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
         self.manner = Use.DIRECT | Use.UNWATCHED
-        self.stopped_epoch = StoppedEpoch(record, writers, warn)
         self._unclosed: set[str] = set()  # the files that the main worker has written since the last step began
         self._unopened_logs = {
             path for path, use in self.earlier.items() if use & (Use.HELD | Use.LOG) and Use.REWRITTEN not in use
@@ -79,7 +77,7 @@ class TrainingWrites:
         may take over, as with ``run.once``. The folder is then recorded as created at the current step.
         """
         may_repeat = not self.manner or Use.CREATED in self.earlier.get(folder, Use.NONE)
-        if may_repeat and not self.stopped_epoch.is_running:
+        if may_repeat:
             self._record.add_folder(folder, self._position.step())
         return may_repeat
 
@@ -101,11 +99,9 @@ class TrainingWrites:
                     Use.MOVED_AT_END in self.earlier.get(ancestor, Use.NONE)
                     for ancestor in (path, *folders_above(path))
                 ):
-                    self._keeper.keep(path, Clash.DISCARD)  # the end of a stopped run has moved training's files there
+                    self._keeper.keep(path, Clash.DISCARD)  # the end of an earlier run has moved training's files there
             case Operation.MAKE_FOLDER:
-                if self.stopped_epoch.is_running and not os.path.lexists(path):
-                    self._record.add(path, Use.CREATED_AT_STOP)
-                elif self._position.is_training() and not os.path.lexists(path):
+                if self._position.is_training() and not os.path.lexists(path):
                     self._record.add_folder(path, self._position.step())
                 if not is_within(self._record.root, path):
                     self._record.add(path, Use.FOLDER if os.path.lexists(path) else Use.WRITTEN | Use.CREATED)
@@ -120,9 +116,7 @@ class TrainingWrites:
         if self._writers:
             with unobserved():
                 self._writers.find()
-                sizes = self._writers.sizes
                 for path in self._writers.flush():
-                    self.stopped_epoch.note(path, sizes[path])
                     self._add(path, Use.LOG | Use.HELD | self.manner)
 
     def note_closed(self) -> None:
@@ -133,9 +127,7 @@ class TrainingWrites:
 
     def _in_training(self, event: FileEvent) -> Use:
         path = event.path
-        if event.operation is Operation.APPEND and not event.is_descriptor:
-            self.stopped_epoch.note(path, size_of(path))
-        elif event.operation is Operation.TRUNCATE and size_of(path):
+        if event.operation is Operation.TRUNCATE and size_of(path):
             if path in self._unopened_logs:  # each process begins it at its first step
                 self._keeper.keep(path, Clash.KEEP_BESIDE, copies=True)
             elif Use.LOG in self._record.use_of(path):
@@ -146,9 +138,6 @@ class TrainingWrites:
         if event.source and self._record.use_of(event.source) & (Use.FOLDER | Use.WRITTEN):
             return Use.MOVED_AT_END
         if event.operation is not Operation.APPEND or event.is_descriptor:
-            return Use.NONE
-        if self.stopped_epoch.is_running:
-            self.stopped_epoch.note(event.path, size_of(event.path))
             return Use.NONE
         has_trained_on = self._block is not None and self._block.earlier.step != self._position.step()
         if has_trained_on and Use.APPENDED_AT_END in self.earlier.get(event.path, Use.NONE):

@@ -19,6 +19,7 @@ from orch_core.contracts.device_messages import Device
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.local import slurm_allocation, user_signals
 from orch_runtime.protocol.leader.decisions import REQUEUE
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.seeds import seed_all
 from orch_runtime.worker.failures import refusals
@@ -154,14 +155,6 @@ class AdapterSession:
         if not (self.is_main or refusals.calls_init()):
             self._session.exit_script()
 
-    def begin_results(self, *, is_single_process: bool) -> None:
-        """Record that the framework's training call has returned, so that the script may now save its results.
-
-        `is_single_process` is true if the script was written to run as one process.
-        """
-        is_only_writer = is_single_process and not refusals.calls_init()
-        self.outputs.begin_results(is_stopped=self.is_stopped, is_only_writer=is_only_writer)
-
     # ---------------------------------------------------------------- the loops
 
     def epochs(self, count: int | None, steps: int | None, start: int, samples_read: int) -> Iterable[int]:
@@ -219,16 +212,8 @@ class AdapterSession:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether training has ended because the job was asked to stop."""
-        return self._steps.end_reason == "stop"
-
-    @property
-    def is_epoch_interrupted(self) -> bool:
-        """Whether a request to stop the job has ended the script's loop over batches.
-
-        The last checkpoint then precedes the code after that loop, so that code will run when the job is resumed.
-        """
-        return self._batch_loop.was_stopped
+        """Whether training has ended early because the job or the script has asked for that."""
+        return self._steps.end_reason in ("stop", INTERRUPTED)
 
     @property
     def epoch(self) -> int:

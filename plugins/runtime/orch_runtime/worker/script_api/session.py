@@ -167,7 +167,7 @@ class Session:
         self.exit_script: Callable[[], None] = (
             sys.exit
         )  # a worker replaces it by an exit that runs no more of the script
-        self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
+        self.at_script_end: list[Callable[[], None]] = []  # called if the script reaches its last line
 
     @classmethod
     def alone(cls, setting: WorkerSettings) -> "Session":
@@ -462,10 +462,10 @@ class Session:
     def settle(self) -> None:
         """Finish this worker's work after its script has ended without an error.
 
-        Run the callbacks in `at_script_end`. Then wait until training has ended, and until no other worker needs to
+        Run the callbacks in `at_script_end`, unless a stop has ended the script. Then wait until training has ended, and until no other worker needs to
         read state from this one.
         """
-        for callback in self.at_script_end:
+        for callback in () if self.loops.position.is_stopped else self.at_script_end:
             callback()
         self.steps.curves.finish_transfers()
         self.loops.settle()

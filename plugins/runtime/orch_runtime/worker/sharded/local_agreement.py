@@ -123,6 +123,7 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
         first,
         presence=reduce(operator.or_, (part.presence for part in parts)),
         stop=any(part.stop for part in parts),
+        interrupts=all(part.interrupts for part in parts if part.stop) and any(part.stop for part in parts),
         digests=digests,
         data_checksum=combined_checksum([part.data_checksum for part in parts]),
         leftovers=max(part.leftovers for part in parts),

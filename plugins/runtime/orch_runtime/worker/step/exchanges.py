@@ -57,7 +57,7 @@ class Exchanges:
         No evaluation starts before this worker has a training state, or after training is over. Nor does one start
         while the script of a joining or resumed worker is still on its way to the point where training continues.
         """
-        if self._stepper.loop.applied is None or self._state.end_reason or self._state.epoch.is_fast_forwarding:
+        if self._stepper.loop.applied is None or not self._state.may_exchange or self._state.epoch.is_fast_forwarding:
             return False
         self.begin(ExchangeKind.EVALUATION, checksum, size)
         return True

@@ -175,6 +175,11 @@ class StepDriver:
         return self._state.end_reason
 
     @property
+    def may_exchange(self) -> bool:
+        """Whether the other members still take part in evaluations and all-gathers."""
+        return self._state.may_exchange
+
+    @property
     def work(self) -> StepWork:
         """This worker's bookkeeping for the newest training step or evaluation, such as its passes and bytes sent."""
         return self.contributions.work

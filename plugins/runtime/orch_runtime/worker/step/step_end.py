@@ -162,11 +162,13 @@ class StepEnd:
         is_scored = is_step and may_save and state.parameter_changes.has_scored_weights
         stop = stop or (state.blocks is not None and bool(state.blocks.owners.why_too_large))
         votes_to_end = stepper.requests.votes_to_end(stepper.loop.next_step, wanted=stop)
+        interrupts = stepper.requests.interrupts(stepper.loop.next_step, wanted=stop)
         digests = self.comparison.digests(plan) if is_step else None
         return BarrierPart(
             is_scored=is_scored,
             missed_save=self._checkpoints.has_missed,
             stop=votes_to_end and not is_survey,  # a script expects a step in each epoch
+            interrupts=interrupts,
             digests=digests,
             rewritten=self.comparison.rewritten(digests),
             logged_outside=state.differing_logs.uncompared if is_step else {},
@@ -314,6 +316,7 @@ class StepEnd:
             shards = reducer.state_shards
         costs = results.costs
         stop = results.stop
+        interrupts = stop and results.interrupts
         kind = state.cursor.kind
         is_step = kind is ExchangeKind.STEP
         aligns = kind is ExchangeKind.ALIGNMENT
@@ -323,10 +326,23 @@ class StepEnd:
         def advance(stepper: Stepper) -> bool:
             if beside:
                 stepper.apply_catch_up_step(
-                    step, costs, stop=stop, now=time.monotonic(), resharding=resharding, ended_in=ended_in
+                    step,
+                    costs,
+                    stop=stop,
+                    interrupts=interrupts,
+                    now=time.monotonic(),
+                    resharding=resharding,
+                    ended_in=ended_in,
                 )
             elif not stepper.apply(
-                step, shards, costs, stop=stop, resharding=resharding, ended_in=ended_in, keeps=keep
+                step,
+                shards,
+                costs,
+                stop=stop,
+                interrupts=interrupts,
+                resharding=resharding,
+                ended_in=ended_in,
+                keeps=keep,
             ):
                 return False
             if not is_step:  # under the same lock, or a status could count this exchange as a training step

@@ -11,6 +11,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.job_summary import MIXED_HARDWARE, OTHER_HARDWARE, UNCHECKED
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.protocol.worker.stepper_tasks import LeaveLoops
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
@@ -24,7 +25,7 @@ from orch_runtime.worker.step.task_runner import TaskRunner
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 
-HASHING_SHARE = 0.1  # of the grace period, which a stopped job needs for its checkpoint and the end of its script
+HASHING_SHARE = 0.1  # of the grace period, which a stopped job needs for its checkpoint
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"
 KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/reference/gpus.md"
 
@@ -86,6 +87,15 @@ class TrainingEnd:
         task = self._tasks.run_between_steps()
         self._bridge.tell(stops=None)
         return isinstance(task, LeaveLoops)
+
+    def ends_script(self) -> bool:
+        """Return whether the script must end within its loop, because the job was stopped from outside.
+
+        A script that has called ``run.stop()`` in the meantime has finished its training, and runs to its end.
+        """
+        if self._state.end_reason != INTERRUPTED:
+            return False
+        return not self._ranks.combined("the end of a stopped job", self.stop_wanted, any)
 
     def save_stopped(self, cursor: Cursor) -> None:
         """Write the last checkpoint of a job that stops early. A resumed job continues at the data position
@@ -161,7 +171,7 @@ class TrainingEnd:
         if self._state.blocks is not None:
             block_digests = self._state.blocks.owners.final_digests(is_urgent=self._bridge.news.is_stopped)
             self._state.comparison_log.note(block_digests=block_digests)
-            is_stopped = self._state.end_reason == "stop"
+            is_stopped = self._state.end_reason in ("stop", INTERRUPTED)
             block_hashes = self._state.blocks.hashes(lambda: is_stopped and is_too_late())
             is_complete = weights_hash and all(block_hashes.values())
             weights_hash = _sha256([weights_hash, sorted(block_hashes.items())]) if is_complete else ""
@@ -173,7 +183,7 @@ class TrainingEnd:
             training=history.training,
             bit_exact=not inexact,
             inexact=inexact,
-            stopped=self._state.end_reason in ("stop", "left"),
+            stopped=self._state.end_reason in ("stop", "left", INTERRUPTED),
             cursor=self._state.cursor,
             cuts=history.cuts,
             skipped_steps=self._guard.skipped_steps,

@@ -24,6 +24,7 @@ from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.tensors.buffer_pool import empty, release_free_memory
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.lineage import Lineage, number_of
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.storage_format import Stored
@@ -120,6 +121,16 @@ class TrainingState:
         While gradients are being accumulated locally, training continues until they have been exchanged.
         """
         return "" if self.data_position.history.accumulates else self._stepper.loop.end_reason
+
+    @property
+    def may_exchange(self) -> bool:
+        """Whether the other members still take part in evaluations and all-gathers.
+
+        After a stop from outside, all scripts run on to their next request for a batch. What they compute until then
+        must be right, because the last checkpoint follows that code.
+        """
+        is_on_way_to_stop = self.end_reason == INTERRUPTED and not self._checkpoints.final.is_stopped
+        return not self.end_reason or is_on_way_to_stop
 
     @property
     def is_joinable(self) -> bool:
