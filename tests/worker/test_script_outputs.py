@@ -3,12 +3,13 @@
 import gc
 import glob
 import gzip
-import lzma
+import multiprocessing
 import os
 import shutil
 import subprocess
 import time
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -17,9 +18,12 @@ import pytest
 import safetensors.torch
 import torch
 
+from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
-from orch_runtime.local.kept_files import KeptFiles
+from orch_runtime.local import subprocess_backups
+from orch_runtime.local.kept_files import Clash, KeptFiles
 from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
 from orch_runtime.worker.process import result_warnings
@@ -50,7 +54,12 @@ class Job:
             generation=0,
         )
         position = ScriptPosition(
-            lambda: self.step, lambda: self.is_training, lambda: False, lambda: self.is_training, lambda: True
+            lambda: self.step,
+            lambda: self.is_training,
+            lambda: False,
+            lambda: self.is_training,
+            lambda: True,
+            lambda: True,
         )
         self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
         if is_killed:
@@ -64,9 +73,18 @@ class Job:
         self.is_training = True
         self.outputs.advance()
 
-    def end(self, **options):
+    def reach(self, step, place=Place.BATCH):
+        """Pass a point of the loop, as the worker's loops do."""
+        self.step, self.is_training = step, True
+        point = Point(step, 0, place)
+        self.outputs.reach(point, is_announced=True)
+        self.outputs.arrive(point)
+        if self.outputs.main_progress is not None:
+            self.outputs.main_progress.reach(point)
+
+    def end(self):
         self.is_training = False
-        self.outputs.end_training(**options)
+        self.outputs.end_training()
 
     def start_again(self, *, resumes):
         self.started_at, self.resume, self.lives = self.started_at + 0.002, ("newest",) * resumes, 0
@@ -399,120 +417,18 @@ def test_interrupted_post_training_code_that_moved_the_output_folder_reruns_only
     assert torch.load("final/model.pt") == "trained"
 
 
-@pytest.mark.parametrize(("later", "expected"), [("", "1\n"), ("foreign\n", "1\nhalf\nend\nforeign\n")])
-def test_a_resume_removes_what_the_script_logged_for_a_partial_epoch_unless_others_appended_to_the_file(
-    job, later, expected
-):
-    with job.worker(is_adapted=False) as outputs:
-        job.train()
-        append("epochs", "1\n")
-        outputs.stop_epoch()
-        append("epochs", "half\n")
-        job.end(is_stopped=True)
-        append("epochs", "end\n")
-    append("epochs", later)
-    job.start_again(resumes=True)
+def test_a_file_that_a_stopped_script_has_replaced_under_release_0_1_is_handed_back_at_the_resume(job):
     with job.worker(is_adapted=False):
-        job.train()
-    assert (read("epochs"), len(job.warnings)) == (expected, bool(later))
-
-
-@pytest.mark.parametrize(
-    "write",
-    [
-        lambda: append("rows", "1\n2\n3\n"),
-        lambda: (append("rows", "1\n"), subprocess.run("echo foreign >> rows", shell=True, check=True)),
-        lambda: append("rows", "") or Path("rows").write_bytes(lzma.compress(b"1").replace(b"\n", b"")),
-    ],
-    ids=["collected", "foreign", "compressed"],
-)
-def test_a_resume_keeps_large_output_appended_while_the_job_was_stopping_and_warns_about_it(job, write):
-    with job.worker(is_adapted=False) as outputs:
-        job.train()
-        outputs.stop_epoch()
-        write()
-    written = Path("rows").read_bytes()
-    job.start_again(resumes=True)
-    with job.worker(is_adapted=False):
-        job.train()
-    assert Path("rows").read_bytes() == written
-    assert job.warnings == ["rows also has the lines that the script appended when the job was stopped"]
-
-
-def test_a_resume_removes_an_interrupted_epochs_row_from_a_compressed_log(job):
-    with job.worker(is_adapted=False) as outputs:
-        job.train()
-        for row in ("1\n", "half\n"):
-            with gzip.open("rows.gz", "at") as file:
-                file.write(row)
-            outputs.stop_epoch()
-    job.start_again(resumes=True)
-    with job.worker(is_adapted=False):
-        job.train()
-    assert (gzip.decompress(Path("rows.gz").read_bytes()), job.warnings) == (b"1\n", [])
-
-
-def overwrite(path):
-    torch.save("half", path)
-
-
-def rename_over(path):
-    torch.save("half", "temporary")
-    os.replace("temporary", path)
-
-
-def stop_and_replace_best(job, replace):
-    with job.worker(is_adapted=False) as outputs:
         job.train()
         torch.save("whole", "best")
-        outputs.stop_epoch(is_cut_short=True)
-        replace("best")
-        job.end(is_stopped=True)
-    job.warnings.clear()
-
-
-@pytest.mark.parametrize("replace", [overwrite, rename_over, os.remove, lambda path: os.rename(path, "previous")])
-def test_a_resume_restores_a_file_that_the_script_replaced_after_an_unfinished_epoch(job, replace):
-    stop_and_replace_best(job, replace)
-    for slot in ("w1", "w0"):
-        job.start_again(resumes=True)
-        with job.worker(slot, is_adapted=False):
-            job.train()
-        assert (torch.load("best"), glob.glob("best*"), job.warnings) == ("whole", ["best"], [])
-    assert not [*job.folder.glob("outputs/replaced-*")]
-
-
-def test_a_resume_keeps_both_versions_of_a_replaced_file_that_the_user_has_changed_since_the_stop(job):
-    stop_and_replace_best(job, overwrite)
-    torch.save("the user's own", "best")
+    backups = job.folder / "outputs" / "replaced-at-stop-1"
+    KeptFiles(backups).keep(os.path.abspath("best"), Clash.KEEP_BESIDE, owner="", copies=True, beside=str(backups))
+    torch.save("half", "best")
     job.start_again(resumes=True)
     with job.worker(is_adapted=False):
         job.train()
-    assert (torch.load("best"), torch.load("best.earlier-1")) == ("the user's own", "whole")
+    assert (torch.load("best"), torch.load("best.earlier-1")) == ("half", "whole")
     assert "best.earlier-1" in job.warnings[0]
-
-
-def test_neither_a_new_job_nor_a_late_worker_of_the_stopped_one_restores_a_replaced_file(job):
-    stop_and_replace_best(job, overwrite)
-    with job.worker("w1", is_adapted=False):
-        job.train()
-    job.start_again(resumes=False)
-    job.started_at += 1
-    with job.worker(is_adapted=False):
-        job.train()
-    assert (torch.load("best"), [*job.folder.glob("outputs/replaced-*")]) == ("half", [])
-
-
-def test_a_file_that_one_worker_creates_at_a_stop_is_no_earlier_version_for_another(job):
-    for slot in ("w0", "w1"):
-        with job.worker(slot, is_adapted=False) as outputs:
-            job.train()
-            outputs.stop_epoch(is_cut_short=True)
-            torch.save(slot, "best")
-    job.start_again(resumes=True)
-    with job.worker(is_adapted=False):
-        job.train()
-    assert torch.load("best") == "w1"
 
 
 def test_a_backup_of_an_earlier_experiment_survives_when_the_startup_code_that_made_it_runs_again(job):
@@ -607,10 +523,8 @@ def test_a_warning_lists_both_folders_if_a_restarted_script_creates_a_second_out
 
 def test_end_of_epoch_code_can_create_its_folder_again_when_an_interrupted_epoch_is_resumed(job):
     for text in ("half", "whole"):
-        with job.worker(is_adapted=False) as outputs:
+        with job.worker(is_adapted=False):
             job.train()
-            if text == "half":
-                outputs.stop_epoch()
             os.makedirs("epoch-0")
             assert os.listdir("epoch-0") == [] or read("epoch-0/model") == "half"
             Path("epoch-0/model").write_text(text)
@@ -806,82 +720,7 @@ def test_a_redirected_link_is_named_if_no_framework_shows_the_right_target(job):
     assert "has redirected the link runs/latest" in job.warnings[0]
 
 
-# ---------------------------------------------------------------- results that are saved at a stop
-
-
-def run_end(job, code, *, step, is_stopped):
-    job.start_again(resumes=bool(job.step))
-    job.warnings.clear()
-    with job.worker() as outputs:
-        job.train()
-        job.step = step
-        job.end(is_stopped=is_stopped)
-        outputs.begin_results(is_stopped=is_stopped, is_only_writer=True)
-        exec(code, globals(), {"step": step})
-
-
-SAVE_ONCE = "assert not os.path.exists('saved'); os.mkdir('saved'); torch.save(step, 'saved/model.pt')"
-
-
-def test_a_model_that_the_script_saves_on_an_early_stop_gets_a_warning_and_is_replaced_after_a_resume(job):
-    for step in (3, 5):
-        run_end(job, SAVE_ONCE, step=step, is_stopped=True)
-        (warning,) = job.warnings
-        assert f"stopped at step {step}" in warning
-        assert warning.endswith("It has written: saved")
-    run_end(job, SAVE_ONCE, step=9, is_stopped=False)
-    assert (torch.load("saved/model.pt"), os.listdir("saved"), job.warnings) == (9, ["model.pt"], [])
-
-
-@pytest.mark.parametrize(
-    ("slot", "name"), [("w0", "final.pt"), ("w1", "final.pt"), ("w0", "a.safetensors"), ("w0", "out/a.safetensors")]
-)
-def test_a_model_that_any_worker_saves_after_its_own_loop_was_stopped_is_named(job, slot, name):
-    os.makedirs("out")
-    with job.worker(slot, is_adapted=False):
-        job.train()
-        job.step = 3
-        job.end(is_stopped=True)
-        os.makedirs("out", exist_ok=True)
-        (torch.save if name.endswith(".pt") else safetensors.torch.save_file)({"weight": torch.ones(1)}, name)
-    (warning,) = job.warnings
-    assert warning.startswith("the job was stopped at step 3")
-    assert warning.endswith(f"It has written: {name}")
-
-
-def test_a_model_from_a_frameworks_last_hook_is_named_at_a_stop_and_left_in_place_at_the_resume(job):
-    with job.worker() as outputs:
-        job.train()
-        job.end(is_stopped=True)
-        torch.save("partly trained", "hook.pt")
-        outputs.begin_results(is_stopped=True, is_only_writer=True)
-    assert job.warnings.pop().endswith("It has written: hook.pt")
-    job.start_again(resumes=True)
-    run_end(job, "assert os.path.exists('hook.pt')", step=9, is_stopped=False)
-    assert job.warnings == []
-
-
-def test_a_model_saved_on_an_early_stop_is_kept_with_a_warning_if_the_resumed_job_saves_to_another_name(job):
-    run_end(job, "torch.save(step, f'model-{step}.pt')", step=3, is_stopped=True)
-    run_end(job, "torch.save(step, f'model-{step}.pt')", step=9, is_stopped=False)
-    assert (torch.load("model-3.pt"), torch.load("model-9.pt")) == (3, 9)
-    assert [text.partition(",")[0] for text in job.warnings] == ["the script has not replaced model-3.pt"]
-
-
-def test_an_output_folder_that_the_user_changed_while_the_job_was_stopped_stays_in_place(job):
-    run_end(job, SAVE_ONCE, step=3, is_stopped=True)
-    Path("saved/notes.txt").write_text("mine")
-    with pytest.raises(AssertionError):
-        run_end(job, SAVE_ONCE, step=9, is_stopped=False)
-    assert (torch.load("saved/model.pt"), read("saved/notes.txt")) == (3, "mine")
-
-
-def test_a_backup_that_the_script_made_when_the_job_stopped_early_is_never_replaced(job):
-    torch.save("original", "model.pt")
-    code = "os.path.exists('model.bak') or shutil.copy('model.pt', 'model.bak'); torch.save(step, 'model.pt')"
-    run_end(job, code, step=3, is_stopped=True)
-    run_end(job, code, step=9, is_stopped=False)
-    assert (torch.load("model.bak"), torch.load("model.pt")) == ("original", 9)
+# ---------------------------------------------------------------- training without a main worker
 
 
 @pytest.mark.parametrize(
@@ -901,7 +740,304 @@ def test_a_new_main_worker_does_not_call_the_finished_files_of_its_predecessor_i
             job.train()
             if name:
                 Path(name).write_bytes(b"data")
-    with job.worker(is_adapted=False):
+    with job.worker(is_adapted=False) as outputs:
         job.train()
+        outputs.report_main_gap(unwatched=True)
     [warning] = job.warnings
     assert f"what it writes to {named} may be incomplete" in warning
+
+
+# ---------------------------------------------------------------- rows of steps that run again
+
+
+@contextmanager
+def logging_to(path, style):
+    """Yield a function that writes a row to `path`, in one of the ways in which scripts keep a log."""
+    if style == "reopened":
+
+        def write(row):
+            append(path, ("" if os.path.exists(path) else "header\n") + row)
+
+        yield write
+    else:
+        with open(path, style) as file:
+            file.write("header\n")
+            yield lambda row: (file.write(row), file.flush())
+
+
+def log_steps(job, style, steps, **options):
+    with job.worker(is_adapted=False, **options), logging_to("log", style) as write:
+        for step in steps:
+            job.reach(step)
+            write(f"{step}\n")
+
+
+@pytest.mark.parametrize("style", ["reopened", "w", "a"])
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("resumed_at", [0, 2, 3])
+def test_the_rows_of_repeated_steps_are_in_the_log_once(job, style, is_killed, resumed_at):
+    log_steps(job, style, range(4), is_killed=is_killed)
+    job.start_again(resumes=True)
+    log_steps(job, style, range(resumed_at, 6))
+    assert (read("log"), job.warnings) == ("header\n0\n1\n2\n3\n4\n5\n", [])
+    removed = (job.folder / "outputs" / "removed-rows" / "log").read_text()
+    assert removed.removeprefix("header\n").split() == [str(step) for step in range(resumed_at, 4)]
+
+
+@pytest.mark.parametrize("style", ["reopened", "w", "a"])
+def test_a_log_is_right_after_the_job_has_gone_back_twice(job, style):
+    for steps in (range(5), range(3, 6), range(1, 7)):
+        log_steps(job, style, steps, is_killed=True)
+        job.start_again(resumes=True)
+    assert read("log").split() == ["header", *"0123456"]
+
+
+@pytest.mark.parametrize("style", ["reopened", "a"])
+def test_a_successor_keeps_the_row_of_a_step_that_its_predecessor_has_not_left(job, style):
+    log_steps(job, style, range(3), is_killed=True)
+    log_steps(job, style, range(3, 5))
+    assert read("log").split() == ["header", *"01234"]
+
+
+@pytest.mark.parametrize("style", ["reopened", "a"])
+def test_rows_that_another_program_has_appended_after_the_job_ended_stay(job, style):
+    log_steps(job, style, range(4))
+    append("log", "foreign\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(2)
+    assert read("log").split() == ["header", "0", "1", "foreign"]
+
+
+@pytest.mark.parametrize("style", ["reopened", "a"])
+def test_a_log_that_the_job_shares_with_another_program_loses_no_row(job, style):
+    with job.worker(is_adapted=False), logging_to("log", style) as write:
+        for step in range(4):
+            job.reach(step)
+            if step == 2:
+                subprocess.run("echo foreign >> log", shell=True, check=True)
+                job.reach(step, Place.BATCH)
+            write(f"{step}\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(1)
+    assert read("log").split() == ["header", "0", "1", "foreign", "2", "3"]
+    assert job.warnings == ["the steps after step 1 run again, so log may have their lines twice"]
+
+
+def test_a_log_that_the_user_has_edited_is_left_alone(job):
+    log_steps(job, "reopened", range(4))
+    Path("log").write_text(edited := "my notes\nheader\n0\n1\n2\n3\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(2)
+    assert read("log") == edited
+
+
+def test_the_lines_of_a_finished_script_stay_when_the_job_trains_on(job):
+    with job.worker(is_adapted=False), logging_to("log", "a") as write:
+        job.reach(0)
+        write("0\n")
+        job.reach(1, Place.END)
+        job.end()
+        write("result\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(1)
+    assert read("log").split() == ["header", "0", "result"]
+
+
+def test_a_compressed_log_loses_whole_members(job):
+    with job.worker(is_adapted=False):
+        for step in range(3):
+            job.reach(step)
+            with gzip.open("rows.gz", "at") as file:
+                file.write(f"{step}\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(1)
+    assert (gzip.decompress(Path("rows.gz").read_bytes()), job.warnings) == (b"0\n", [])
+
+
+def test_rows_that_an_adapter_sends_only_once_are_never_removed(job):
+    with job.worker() as outputs:
+        for step in range(3):
+            job.reach(step)
+            with outputs.for_job(on_all_workers=True):
+                append("log", f"{step}\n")
+    job.start_again(resumes=True)
+    with job.worker():
+        job.reach(1)
+    assert read("log") == "0\n1\n2\n"
+
+
+def test_a_call_of_run_once_that_another_worker_repeats_leaves_one_row(job):
+    for slot, call, row in (("w0", 3, "3\n"), ("w0", 7, "7, cut o"), ("w1", 7, "7\n")):
+        with job.worker(slot, is_adapted=False, is_killed=True) as outputs:
+            job.step, job.is_training = call, True
+            outputs.advance()
+            with outputs.for_job():
+                outputs.repeatable(partial(append, "log", row), call)()
+    assert read("log") == "3\n7\n"
+
+
+def test_repeated_code_can_delete_the_file_that_it_has_deleted_before(job):
+    def train(steps):
+        with job.worker(is_adapted=False):
+            for step in steps:
+                job.reach(step)
+                torch.save(step, f"{step}.pt")
+                if step:
+                    os.remove(f"{step - 1}.pt")
+            with pytest.raises(FileNotFoundError):
+                os.remove("0.pt")
+
+    train(range(3))
+    job.start_again(resumes=True)
+    train(range(2, 4))
+    assert glob.glob("*.pt") == ["3.pt"]
+
+
+@pytest.mark.parametrize(
+    ("code", "obstacle"),
+    [
+        ("torch.save(2, 'new'); os.replace('new', 'last')", ""),
+        ("os.mkdir('new'); os.rename('new', 'folder')", ""),
+        ("os.rename('last', 'before')", "it had already moved last to before"),
+        ("torch.save(torch.load('last') + 1, 'last')", "it had already changed last, which it reads"),
+    ],
+)
+def test_the_main_worker_records_code_that_must_not_run_twice(job, code, obstacle):
+    torch.save(1, "last")
+    os.utime("last", (1, 1))
+    with job.worker(is_adapted=False, is_killed=True):
+        job.reach(5)
+        exec(code)
+        job.reach(6)
+    with job.worker(is_adapted=False) as outputs:
+        earlier = outputs.main_progress.earlier
+    assert (earlier.point.step, earlier.obstacle_step, earlier.obstacle) == (6, 5 if obstacle else -1, obstacle)
+
+
+# ---------------------------------------------------------------- subprocesses of a set-up
+
+
+def shell(command):
+    subprocess.run(command, shell=True, check=True)
+
+
+@pytest.fixture
+def settled(trained):
+    """Return the trained job, with a model that is old enough to count as complete."""
+    os.utime("out/model.pt", (time.time() - 10,) * 2)
+    return trained
+
+
+@pytest.mark.parametrize(
+    "destroy",
+    [
+        "os.system('rm -rf out')",
+        "shell('rm -rf out && mkdir out'); Path('out/log').write_text('header\\n')",
+        "shell('find out -type f -delete')",
+        "shell('echo header > out/log')",
+        "shell('mv out old')",
+        "(child := multiprocessing.get_context('fork').Process(target=shutil.rmtree, args=['out'])).start(); "
+        "child.join()",
+    ],
+)
+@pytest.mark.parametrize("resumes", [False, True])
+def test_files_written_during_training_survive_a_subprocess_of_the_setup(settled, destroy, resumes):
+    if resumes:
+        settled.start_again(resumes=True)
+    with settled.worker():
+        exec(destroy, {**globals(), "multiprocessing": multiprocessing})
+        assert not os.path.exists("out/log") or "1" not in read("out/log")
+        settled.train()
+    assert (read("out/log"), torch.load("out/model.pt"), settled.warnings) == ("header\n1\n", "trained", [])
+    assert sorted(os.listdir("out")) == ["log", "model.pt"]
+    assert not (settled.folder / "outputs" / "subprocess-backups").exists()
+
+
+def test_a_model_that_a_subprocess_of_the_setup_overwrites_is_restored_beside_the_new_file(settled):
+    with settled.worker():
+        shell("echo initial > out/model.pt")
+        settled.train()
+    assert (torch.load("out/model.pt"), read("out/model.pt.set-up-1")) == ("trained", "initial\n")
+
+
+def test_a_job_fails_if_a_subprocess_overwrites_a_model_that_was_too_large_to_copy(settled, monkeypatch):
+    monkeypatch.setattr(subprocess_backups, "COPIED_BYTES", 100)
+    with suppress(Restarted), settled.worker("w1", is_killed=True):
+        shell("echo initial > out/model.pt")
+        settled.train()
+        raise Restarted
+    with pytest.raises(OrchError, match=r"has destroyed out/model\.pt"), settled.worker():
+        settled.train()
+    with settled.worker():
+        settled.train()
+        torch.save("trained again", "out/model.pt")
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_files_are_restored_if_a_worker_is_killed_after_its_subprocess_deleted_them(settled, has_successor):
+    with settled.worker(is_killed=True):
+        shell("rm -r out")
+    if has_successor:
+        with settled.worker():
+            settled.train()
+    else:
+        files = KeptFiles(settled.folder / "outputs")
+        subprocess_backups.SubprocessBackups(settled.folder / "outputs").hand_over(files, owner="agent")
+        files.put_back(files.abandoned())
+    assert (read("out/log"), torch.load("out/model.pt")) == ("header\n1\n", "trained")
+
+
+def test_what_training_writes_and_deletes_during_another_workers_setup_counts(settled):
+    with settled.worker("w1", is_killed=True):
+        shell("true")
+    with settled.worker("w2"):
+        settled.train()
+        torch.save("newer", "out/model.pt")
+        torch.save("second", "out/second.pt")
+        os.remove("out/log")
+        settled.train()
+    shell("rm -r out")
+    with settled.worker("w1"):
+        settled.train()
+    assert {name: torch.load(f"out/{name}") for name in os.listdir("out")} == {
+        "model.pt": "newer",
+        "second.pt": "second",
+    }
+
+
+# ---------------------------------------------------------------- paths that several workers use
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "remedy"),
+    [
+        ("os.mkdir('saved')", "os.mkdir('saved')", "exist_ok=True"),
+        ("open('flag', 'x').close()", "open('flag', 'x')", "run.is_main"),
+        ("Path('old').touch(); os.remove('old')", "os.remove('old')", "run.is_main"),
+        ("Path('a').touch(); os.rename('a', 'b')", "os.rename('a', 'b')", "run.once"),
+        ("torch.save(1, 'best')", "Path('best').write_bytes(b''); torch.load('best')", "run.once"),
+        ("pass", "open('missing/log', 'w')", None),
+        ("pass", "open('missing')", None),
+        ("os.mkdir('saved')", "Path('note').touch(); 1 / 0", None),
+    ],
+)
+def test_an_error_that_another_workers_use_of_the_path_explains_names_a_remedy(job, first, second, remedy):
+    job.options = {"workers": 2}
+    with job.worker(is_adapted=False):
+        job.train()
+        exec(first)
+
+    def fail():
+        with job.worker("w1", is_adapted=False):
+            job.train()
+            exec(second)
+
+    with pytest.raises((OSError, EOFError, ZeroDivisionError)) as raised:
+        fail()
+    notes = getattr(raised.value, "__notes__", [])
+    assert [remedy in note and "every worker runs" in note for note in notes] == ([True] if remedy else [])

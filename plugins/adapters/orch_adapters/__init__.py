@@ -37,7 +37,6 @@ from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, r
 from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
-from orch_adapters.main_worker.sites import is_output
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
 from orch_adapters.object_changes import APPEND, Snapshot
@@ -46,17 +45,16 @@ from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.plain_copies import MixedIn, Override, StandsIn
 from orch_adapters.process_count import gpus_of_script
 from orch_adapters.rank_state import RankObjects, RankState
-from orch_adapters.script_code import count_as_script, is_own, is_own_module, script_frames
 from orch_adapters.script_state import EarlierState, EarlierVariables, fingerprints, listed
 from orch_adapters.script_variables import scopes_of
 from orch_adapters.shard_checksums import checksum_share
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.step_layout import MicroBatchLoader
 from orch_adapters.training import Training, ranks_of, start
-from orch_adapters.variable_liveness import parsed
 from orch_adapters.world_size import show_world_size, world_size_for
 from orch_adapters.write_turns import WriteTurns
 from orch_runtime.api.patches import Patch
+from orch_runtime.api.script_source import count_as_script, is_output, is_own, is_own_module, parsed, script_frames
 from orch_runtime.api.training import (
     Generators,
     adapter_session,

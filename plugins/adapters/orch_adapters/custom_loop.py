@@ -28,7 +28,6 @@ from orch_adapters.evidence import Division
 from orch_adapters.merge_rules import ADD
 from orch_adapters.object_changes import SENT_BYTES, Snapshot
 from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.script_code import package_of, script_frames
 from orch_adapters.script_variables import scope_name, scopes_of
 from orch_adapters.step_layout import MicroBatchLoader
 from orch_adapters.training import Training, undoable
@@ -36,6 +35,7 @@ from orch_adapters.variable_holders import Variables
 from orch_adapters.variable_table import SCALARS, shown
 from orch_core.contracts.errors import LoopError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
+from orch_runtime.api.script_source import package_of, script_frames
 from orch_runtime.api.training import (
     ITEMS,
     AdapterLoop,

@@ -20,10 +20,10 @@ from orch_adapters import object_changes
 from orch_adapters.iterator_positions import advance_to, advanced, count_of, idle_iterators
 from orch_adapters.object_changes import UNSENDABLE, Changes
 from orch_adapters.object_scopes import ClassAttributes, ClosureVariables, LayerSettings, SamplerSettings
-from orch_adapters.script_code import is_own_module
 from orch_adapters.script_state import NAMED, ScriptState
 from orch_adapters.script_variables import ScriptObjects
 from orch_adapters.variable_table import Entry, Kind, Path, Table, shown
+from orch_runtime.api.script_source import is_own_module
 from orch_runtime.api.training import is_installed_file
 
 INNER = ("base_dataloader", "dataset", "sampler", "batch_sampler")  # attributes that lead to further places

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from orch_adapters.script_code import is_of_framework, package_of
 from orch_adapters.script_variables import ScriptObjects
+from orch_runtime.api.script_source import is_of_framework, package_of
 from orch_runtime.api.training import AdapterSession
 
 DECISION = "#the history in "  # every resumed job inherits a decision whose name begins with "#"

@@ -22,8 +22,8 @@ from typing import TypeVar, cast
 import torch
 
 from orch_adapters.object_changes import can_send
-from orch_adapters.script_code import script_frames
 from orch_core.filesystem import is_full, write_atomically
+from orch_runtime.api.script_source import script_frames
 from orch_runtime.api.training import (
     adapter_session,
     bytes_of,

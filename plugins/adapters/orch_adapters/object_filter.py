@@ -11,15 +11,15 @@ from typing import Any
 
 from torch import nn
 
-from orch_adapters.script_code import (
-    FRAMEWORKS,
-    is_own,
-    package_of,
-)
 from orch_adapters.variable_holders import own_slots
 from orch_adapters.variable_table import (
     Path,
     is_plain,
+)
+from orch_runtime.api.script_source import (
+    FRAMEWORKS,
+    is_own,
+    package_of,
 )
 
 

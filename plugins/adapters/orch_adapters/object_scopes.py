@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from orch_adapters.script_code import is_own
 from orch_adapters.script_state import fingerprint_of
 from orch_adapters.variable_table import COLLECTIONS, SCALARS, Entry, Kind
+from orch_runtime.api.script_source import is_own
 
 _changed_by_draws: dict[int, set[str]] = {}  # the names of attributes, by the id of their sampler
 

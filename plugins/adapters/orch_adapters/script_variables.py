@@ -35,7 +35,6 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from orch_adapters.object_filter import ObjectFilter
-from orch_adapters.script_code import is_own, package_of, script_frames
 from orch_adapters.variable_holders import GeneratorState, SlottedAttributes, Variables, own_slots
 from orch_adapters.variable_table import (
     LONG,
@@ -50,6 +49,7 @@ from orch_adapters.variable_table import (
     dictionary_type,
     is_plain,
 )
+from orch_runtime.api.script_source import is_own, package_of, script_frames
 
 MANY = 1000  # items: a larger dictionary or list is treated as one value
 MAX_DEPTH = 12  # elements of a path

@@ -49,7 +49,6 @@ from orch_adapters.outcome_exchange import OutcomeExchange
 from orch_adapters.outcome_merger import OutcomeMerger
 from orch_adapters.outcomes import Outcome, Piece, count_tokens, joined, summed
 from orch_adapters.process_count import check_shards, of_command
-from orch_adapters.script_code import is_own
 from orch_adapters.script_state import ScriptState, listed
 from orch_adapters.script_variables import ScriptObjects, scopes_of
 from orch_adapters.step_layout import MicroBatchLoader, StepLayout
@@ -58,6 +57,7 @@ from orch_adapters.trial_schedule import TrialSchedule
 from orch_adapters.variable_table import Path
 from orch_adapters.world_size import check_splits
 from orch_core.contracts.errors import NeedsTorchrun
+from orch_runtime.api.script_source import is_own
 from orch_runtime.api.training import Batch, Generators, Run, adapter_session, current
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from orch_adapters.script_code import is_own
+from orch_runtime.api.script_source import is_own
 from orch_runtime.api.training import assign_variables, local_variables
 
 

@@ -5,11 +5,12 @@ The call is typically `backward()`. Variables that the script reads after it mus
 
 import ast
 import functools
-import linecache
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from types import CodeType, FrameType
 from typing import Any
+
+from orch_runtime.api.script_source import parsed, scope_of
 
 Access = tuple[Any, ...]  # a variable, then attribute names and constant keys: outputs.logits, batch["labels"]
 Position = tuple[int, int]  # line and column
@@ -119,25 +120,6 @@ def _passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dic
         *((keyword.arg, keyword.value) for keyword in call.keywords if keyword.arg),
     ]
     return {name: arg.id for name, arg in given if isinstance(arg, ast.Name) and name not in _stored(function)}
-
-
-def scope_of(code: CodeType) -> ast.Module | ast.FunctionDef | None:
-    """Return the syntax tree of a module or a function, or None if its source cannot be found."""
-    tree = parsed(code.co_filename)
-    if tree is None or code.co_name == "<module>":
-        return tree
-    functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == code.co_name)
-    starts = ((node, min([node.lineno, *(part.lineno for part in node.decorator_list)])) for node in functions)
-    return next((node for node, start in starts if start == code.co_firstlineno), None)
-
-
-@functools.cache
-def parsed(path: str) -> ast.Module | None:
-    """Return the syntax tree of a source file, or None if it cannot be read."""
-    try:
-        return ast.parse("".join(lines)) if (lines := linecache.getlines(path)) else None
-    except SyntaxError:
-        return None
 
 
 def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -> Iterator[Access]:

@@ -21,12 +21,10 @@ from typing import Any
 import torch
 
 from orch_adapters.job_setup.decisions import is_from_earlier_release
-from orch_adapters.main_worker import sites
 from orch_adapters.process_count import of_command
-from orch_adapters.script_code import is_own_module
-from orch_adapters.variable_liveness import parsed
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.patches import Patch
+from orch_runtime.api.script_source import is_own_module, mentions, name_of, names_in, own_files, parsed
 from orch_runtime.api.training import adapter_session, splits_made
 
 PATCH = Patch(
@@ -126,7 +124,7 @@ def _computation_with_rank(path: str, modules: int) -> str:
     The search covers the file `path`, and those of the script's files that mention both ranks and data loading.
     `modules` is the number of imported modules. It only serves to invalidate the cached result after an import.
     """
-    files = (path, *(file for file in sites.own_files() if sites.mentions(file, RANKS) and sites.mentions(file, DATA)))
+    files = (path, *(file for file in own_files() if mentions(file, RANKS) and mentions(file, DATA)))
     return next((f"{file}:{line}" for file in files for line in _uses(file)[1]), "")
 
 
@@ -146,20 +144,20 @@ def _uses(path: str) -> tuple[dict[Position, ast.AST], list[int]]:
     alone: dict[Position, ast.AST] = {}
     computing: list[int] = []
     copies = [node for node in ast.walk(tree) if isinstance(node, ast.Assign) and _is_rank(node.value)]
-    aliases = {sites.name_of(target) for node in copies for target in node.targets} - {""}
+    aliases = {name_of(target) for node in copies for target in node.targets} - {""}
 
     def is_rank(node: ast.AST) -> bool:
-        return _is_rank(node) or (isinstance(node, ast.Name | ast.Attribute) and sites.name_of(node) in aliases)
+        return _is_rank(node) or (isinstance(node, ast.Name | ast.Attribute) and name_of(node) in aliases)
 
     def visit(node: ast.AST) -> None:
         children = [*ast.iter_child_nodes(node)]
         match node:
-            case ast.Call(function) if sites.name_of(function) in SPLITTERS and _reads_size(node):
+            case ast.Call(function) if name_of(function) in SPLITTERS and _reads_size(node):
                 alone.update(dict.fromkeys(_attribute_ends(node), node))
                 return
-            case ast.If(test, body) if _reads_size(test) and sites.names_in(body) & {"dist", "distributed"}:
+            case ast.If(test, body) if _reads_size(test) and names_in(body) & {"dist", "distributed"}:
                 alone.update(dict.fromkeys(_attribute_ends(test), node))  # there is no process group
-            case ast.Call(name) | ast.Assign([name]) if HARMLESS.search(sites.name_of(name)):
+            case ast.Call(name) | ast.Assign([name]) if HARMLESS.search(name_of(name)):
                 children = children if isinstance(node, ast.Assign) and _reads_size(node) else []
             case ast.If() | ast.IfExp() | ast.UnaryOp() | ast.BoolOp() | ast.Compare() if not _is_modulo(node):
                 children = [child for child in children if not is_rank(child)]

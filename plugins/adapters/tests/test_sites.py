@@ -7,8 +7,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from orch_adapters import world_size
-from orch_adapters.main_worker import sites
 from orch_core.contracts.errors import NeedsTorchrun
+from orch_runtime.worker.user_code import main_sites as sites
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def test_scanning_a_script_for_rank_0_checks_finds_those_that_can_run_during_or_
     execute, source, expected
 ):
     found = []
-    execute(source, train=lambda: found.extend(sites.find(sys._getframe(1))) or [])
+    execute(source, train=lambda: found.extend(sites.find_sites(sys._getframe(1))) or [])
     assert [(site.lines.start, site.is_watched, site.in_training) for site in found] == expected
 
 
@@ -73,7 +73,7 @@ def test_a_hand_written_rank_check_is_selected_for_line_tracing_unless_its_body_
 ):
     found = []
     source = f"{before}\nfor _ in train():\n {statement}"
-    execute(source, train=lambda: found.extend(sites.find(sys._getframe(1))) or [])
+    execute(source, train=lambda: found.extend(sites.find_sites(sys._getframe(1))) or [])
     assert min(site.lines.start for site in found) > before.count("\n") + 1
     assert [site.identity for site in found if site.is_traced] == ([identity] if identity else [])
 

@@ -78,8 +78,7 @@ def test_a_script_that_does_not_train_does_not_pass(check, tmp_path):
 def test_a_long_training_is_ended_early_and_every_stage_is_verified(check):
     report = check("--strict", "--allow-end", SCRIPTS / "whole_life.py")
     assert (*result(report), report["verdict"]) == (0, [], "passed")
-    (warning,) = report["warnings"]  # only the main worker writes the table
-    assert "epochs.csv may be incomplete" in warning
+    assert report["warnings"] == []
     assert {stage["status"] for stage in report["stages"].values()} == {"verified"}
     assert (report["saved_after"], report["killed_after"], report["workers_with_work"]) == (40, 41, 2)
     assert report["files"] == ["epochs.csv", "last.pt", "model.pt"]

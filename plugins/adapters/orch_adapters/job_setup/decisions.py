@@ -11,7 +11,7 @@ import zlib
 from collections import Counter
 from typing import TypeVar
 
-from orch_adapters.script_code import script_frames
+from orch_runtime.api.script_source import script_frames
 from orch_runtime.api.training import AdapterSession, adapter_session
 
 T = TypeVar("T")

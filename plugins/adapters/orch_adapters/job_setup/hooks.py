@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from orch_adapters.job_setup import trackers
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
 from orch_adapters.main_worker.journal import journal_of
-from orch_adapters.script_code import is_own
+from orch_runtime.api.script_source import is_own
 from orch_runtime.api.training import FileEvent, Operation, listening, open_for_writing
 
 T = TypeVar("T")

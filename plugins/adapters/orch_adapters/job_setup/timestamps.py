@@ -13,8 +13,8 @@ from collections.abc import Callable
 from typing import Any
 
 from orch_adapters.job_setup.decisions import SETUP_END, name_here, name_in_run, session_in_setup
-from orch_adapters.script_code import is_own_module
 from orch_runtime.api.patches import Patch
+from orch_runtime.api.script_source import is_own_module
 
 PATCH = Patch(
     "time.strftime",

@@ -24,11 +24,9 @@ import torch
 from torch import Tensor
 
 from orch_adapters import object_changes
-from orch_adapters.main_worker import sites
 from orch_adapters.main_worker.journal import Duty, journal_of
 from orch_adapters.main_worker.line_events import LineEvents
 from orch_adapters.main_worker.prepared_settings import PreparedSettings
-from orch_adapters.main_worker.sites import Site
 from orch_adapters.main_worker.variables import MainVariables
 from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
 from orch_adapters.script_state import ScriptState
@@ -37,6 +35,7 @@ from orch_adapters.variable_table import Kind, shown
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
 from orch_runtime.api.patches import Patch
+from orch_runtime.api.script_source import Site, find_sites, lines_of, names_in, own_files
 from orch_runtime.api.training import (
     AdapterSession,
     Generators,
@@ -91,8 +90,8 @@ class _SkippedStatement:
 def watch(owner: type, *names: str) -> None:
     """Patch attributes such as `is_main_process` of the framework class `owner`, to notice when the script reads them.
 
-    `names` are the attributes to patch. Each must also be in `sites.WATCHED`, the set of names that orch looks for in
-    the script's source code.
+    `names` are the attributes to patch. Each must also be in `main_sites.WATCHED`, the set of names that orch looks
+    for in the script's source code.
     """
     for name in names:
         PATCH.set(owner, name, _Watched(name, inspect.getattr_static(owner, name)))
@@ -112,9 +111,7 @@ def is_behind_own_test(frame: FrameType) -> bool:
     An example is ``if is_main:``, where `is_main` is a variable of the script.
     """
     file_sites = () if _active is None else (site for site in _active.sites if site.file == frame.f_code.co_filename)
-    return any(
-        site.is_traced and site.statement and frame.f_lineno in sites.lines_of(site.statement) for site in file_sites
-    )
+    return any(site.is_traced and site.statement and frame.f_lineno in lines_of(site.statement) for site in file_sites)
 
 
 class _Watched:
@@ -190,7 +187,7 @@ class MainStatements:
         self._settings = PreparedSettings(self._session.prepared)
         kinds = {kind for instance in self._known_objects().values() for kind in type(instance).__mro__}
         in_use = {"", *(kind.__name__ for kind in kinds)}
-        all_sites = [] if self._session.folder is None else sites.find(sys._getframe(), self.library_methods)
+        all_sites = [] if self._session.folder is None else find_sites(sys._getframe(), self.library_methods)
         self.sites = [site for site in all_sites if site.hook_of in in_use or (site.is_watched and not site.decorates)]
         observed = [site for site in self.sites if site.is_watched or site.is_traced]
         self._at = {(site.file, line): site for site in observed for line in site.lines}
@@ -210,7 +207,7 @@ class MainStatements:
         return any(site.identity and not (site.in_training or site.follows_training) for site in self.sites)
 
     def _trace(self, lines: set[tuple[str, int]]) -> None:
-        names = sites.own_files()
+        names = own_files()
         modules = [vars(sys.modules[names[file]]) for file in {file for file, _ in lines}]
         self._lines = LineEvents(lines, modules, functools.partial(self.note, is_traced=True))
         self._lines.install()
@@ -247,7 +244,7 @@ class MainStatements:
         if self._session.is_main:
             if site.statement is not None and self._lines.can_trace:  # neither a debugger nor another site traces
                 self._enter(duty)
-                self._lines.follow(frame, sites.lines_of(site.statement), functools.partial(self._complete, duty))
+                self._lines.follow(frame, lines_of(site.statement), functools.partial(self._complete, duty))
         else:
             variables = named_variables(frame, _variables_of(site))
             self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables, frame.f_code.co_freevars)
@@ -401,7 +398,7 @@ class MainStatements:
                 and can_send(noted.objects.before(path), SENT_BYTES)
             ):
                 earlier[path] = OVERWRITE if operation == OVERWRITE else BIND, noted.objects.before(path)
-            elif path in entries and noted.site.statement and path[-1] in sites.names_in([noted.site.statement]):
+            elif path in entries and noted.site.statement and path[-1] in names_in([noted.site.statement]):
                 obstacles += [] if path[-1] in noted.variables else [f"{shown(path)} has changed since"]
         values: dict[str, Any] = {}
         objects: dict[tuple[str, Any], str] = {}

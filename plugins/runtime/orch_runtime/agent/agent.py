@@ -56,6 +56,7 @@ from orch_runtime.local import known_secrets, network_interfaces, setup_files, s
 from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
+from orch_runtime.local.subprocess_backups import SubprocessBackups
 from orch_runtime.messages.status import Offer, Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol import step_costs
@@ -557,6 +558,8 @@ class Agent:
         folder = outputs_folder(self._folder.path, self._code.spec.name)
         cluster_state = self._leader_connection.cluster_state
         kept = KeptFiles(folder)
+        if cluster_state is None or cluster_state.status.final:  # otherwise a set-up on another host may be running
+            SubprocessBackups(folder).hand_over(kept, owner=f"{self._folder.path}/")
         for returned in kept.put_back(kept.abandoned(f"{self._folder.path}/")):
             if returned.difference:
                 self.announce(returned.difference)

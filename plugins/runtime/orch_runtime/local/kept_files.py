@@ -61,7 +61,7 @@ class KeptFiles:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def keep(self, path: str, clash: Clash, *, owner: str, copies: bool, beside: str) -> None:
+    def keep(self, path: str, clash: Clash, *, owner: str, copies: bool, beside: str, source: str = "") -> None:
         """Back up the file `path`, unless it already has a backup. Raises OSError if that is not possible.
 
         Args:
@@ -69,19 +69,21 @@ class KeptFiles:
             copies: Whether to copy the file. Otherwise the backup is a hard link where possible, which does not protect
                 against changes in place.
             beside: The folder in which to put the hard link if the job's folder is on another file system than `path`.
+            source: The file that has the version to restore, if that is not `path` itself.
         """
-        with self._locked():
-            if (note := self._note(path)).exists() or not os.path.lexists(path):
+        source = source or path
+        with locked(self._folder):
+            if (note := self._note(path)).exists() or not os.path.lexists(source):
                 return
             kept = note.with_suffix(".data")
             kept.unlink(missing_ok=True)
-            if os.path.isdir(path) and not os.path.islink(path):
+            if os.path.isdir(source) and not os.path.islink(source):
                 kept = Path()
-            elif not copies and (link := _link(path, kept, Path(beside, f".orch-{note.stem}"))):
+            elif not copies and (link := _link(source, kept, Path(beside, f".orch-{note.stem}"))):
                 kept = link
             else:
                 try:
-                    shutil.copy2(path, kept, follow_symlinks=False)
+                    shutil.copy2(source, kept, follow_symlinks=False)
                 except OSError:
                     kept.unlink(missing_ok=True)
                     raise
@@ -108,7 +110,7 @@ class KeptFiles:
         restored = []
         for path in sorted(paths):
             try:
-                with self._locked():
+                with locked(self._folder):
                     if not (note := self._note(path)).exists():
                         continue
                     fields = json.loads(note.read_bytes())
@@ -126,13 +128,15 @@ class KeptFiles:
     def _note(self, path: str) -> Path:
         return self._folder / f"kept-{hashlib.sha256(os.fsencode(path)).hexdigest()[:32]}.json"
 
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        self._folder.mkdir(mode=0o700, exist_ok=True)
-        with open(self._folder / "lock", "ab") as lock:
-            with suppress(OSError):  # some network file systems have no locks
-                fcntl.flock(lock, fcntl.LOCK_EX)
-            yield
+
+@contextmanager
+def locked(outputs: Path) -> Iterator[None]:
+    """Return a context in which no other process changes the backups in the folder `outputs`."""
+    outputs.mkdir(mode=0o700, exist_ok=True)
+    with open(outputs / "lock", "ab") as lock:
+        with suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def link_folder(outputs: Path, name: str, target: str) -> None:

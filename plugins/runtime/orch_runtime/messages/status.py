@@ -60,6 +60,17 @@ class BlockedPort:
 
 
 @dataclass(frozen=True, slots=True)
+class MissedWork:
+    """A new main worker's report that no main worker has completed some code that only a main worker runs."""
+
+    step: GlobalStep  # the code follows this many steps
+    latest_checkpoint: int  # the highest step at which a checkpoint certainly precedes the code
+    files: str  # the files that only the main worker writes, as text for a message
+    obstacle_step: int = -1
+    obstacle: str = ""  # why the code that follows `obstacle_step` steps must not run again; "" if all code may
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerStatus:
     """A worker's complete report to the leader: its phase, view, progress, links, checkpoints and failures."""
 
@@ -138,6 +149,7 @@ class WorkerStatus:
     blocked: tuple[BlockedPort, ...] = ()  # why its probes fail, while it is not a member
     is_probing: bool = False  # before the first view: it has yet to finish its probes of other hosts
     round_trip_s: float = 0.0  # to the leader; 0: the leader is nearby
+    missed_work: MissedWork | None = None  # set while it waits for the leader's answer
 
     @property
     def global_step(self) -> GlobalStep:

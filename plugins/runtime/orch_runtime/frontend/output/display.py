@@ -40,6 +40,7 @@ from orch_runtime.host_summary import slot_ranges
 from orch_runtime.local import known_secrets
 from orch_runtime.local.priority import lower_priority
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.leader.missed_work import REPEATS_WORK
 from orch_runtime.protocol.time_estimate import remaining_s
 
 OUTPUT_LIMIT = 64 * 1024 * 1024  # maximum number of characters of worker output queued for the terminal
@@ -469,6 +470,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     elif summary.rollbacks:
         why = f"after {counted(summary.rollbacks, 'rollback')}, because the workers' states differed"
         rows.append(("repeated", f"{counted(summary.lost_steps, 'step')}, {why}"))
+    elif summary.lost_steps and any(view.reason == REPEATS_WORK for view in summary.views):
+        rows.append(("repeated", f"{counted(summary.lost_steps, 'step')}, because {REPEATS_WORK}"))
     elif summary.lost_steps:
         rows.append(
             (

@@ -2,7 +2,7 @@
 
 If the script saves or logs during training, the members pause while the main worker is missing (`View.awaits_main`).
 They finish a step only if they have already agreed to apply it. So the main worker misses at most the code between two
-steps, and its replacement makes up for that.
+steps, and its replacement makes up for that: by itself under a framework, and otherwise through `missed_work`.
 
 The job never ends training without waiting for the main worker. If the main worker dies after training, all workers
 restart from the final checkpoint and run the rest of the script again.

@@ -66,6 +66,7 @@ from orch_runtime.protocol.leader import (
     host_failures,
     log_recovery,
     main_worker,
+    missed_work,
     recutting,
     replacement_limit,
     reported_events,
@@ -237,6 +238,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     # job can return to.
     new = checkpoint_schedule.take_in(take_in(new, observed, wall), observed, wall)
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
+    new = missed_work.respond(new, observed, wall)
     new = reported_events.add_guard_findings(new, observed, wall)
     new = reported_events.add_slow_exchange(new, observed, wall)
     new = reported_events.add_mixed_hardware(new, observed, wall)
@@ -456,6 +458,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         can_start = _can_repeat_end(cluster_state, observed, now)
         cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)
         failure = cluster_state.failure
+    elif final_status is JobStatus.FINISHED:
+        failure = cluster_state.deferred_failure
     if failure is not None:
         return _failed(cluster_state, failure, wall)
     if cluster_state.finished is None:

@@ -27,8 +27,9 @@ def roll_back(
 ) -> ClusterState:
     """Return the cluster state in which all workers are replaced by new ones that continue from `checkpoint`.
 
-    The job must have a view, and must not have finished training. `reason` is the explanation that the user sees when
-    the next view starts. `wall` is Unix time. The caller must add the rollback to the job's event history.
+    If `checkpoint` is "", they begin at the first step. The job must have a view, and must not have finished training.
+    `reason` is the explanation that the user sees when the next view starts. `wall` is Unix time. The caller must add
+    the rollback to the job's event history.
     """
     view = cluster_state.view
     step = step_and_view(checkpoint)[0]
@@ -48,7 +49,7 @@ def roll_back(
         rollbacks=(*cluster_state.rollbacks, rollback)[-ROLLBACKS_KEPT:],
         places=gone,
         dead=tuple(dict.fromkeys((*cluster_state.dead, *view.workers, *present))),
-        checkpoints=(*older, checkpoint),
+        checkpoints=(*older, checkpoint) if checkpoint else (),
         end_at=None,  # the script decides again when to stop
         # The checkpoint holds an old request number. A new request makes the members continue above the used ones.
         save=max(cluster_state.save, cluster_state.saved, cluster_state.unsaved) + 1,

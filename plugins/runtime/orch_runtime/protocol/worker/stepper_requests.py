@@ -33,6 +33,7 @@ class Instructions:
     has_leavers: bool = False  # a member exits as soon as others hold the state
     is_preempted: bool = False  # a member leaves without having been drained, so it has little time
     runs_end: bool = False  # see `ClusterState.runs_end`
+    fails_at_end: bool = False  # see `ClusterState.deferred_failure`
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
@@ -40,6 +41,7 @@ class Instructions:
         return cls(
             stop=bool(cluster_state.stop),
             runs_end=cluster_state.runs_end,
+            fails_at_end=cluster_state.deferred_failure is not None,
             end_at=cluster_state.end_at,
             resharding=cluster_state.cut,
             save=cluster_state.save,

@@ -26,6 +26,7 @@ from orch_runtime.worker.diagnostics.reproducibility import is_watched
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.passes import PassContext, Passes
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
+from orch_runtime.worker.outputs.loop_points import Place
 from orch_runtime.worker.step.stopwatch import LOSS
 
 LEFT_EARLY = (
@@ -226,7 +227,9 @@ class BatchLoop:
         position.is_exhausted = not order.batch(position.next_start)
         if not position.is_cursor_past_loop:
             cursor = position.cursor_at(position.next_start)
+            self.context.main_code.reach(Place.AFTER_BATCHES)
             steps.leave_batches(cursor, whole=position.is_exhausted, is_over=position.is_over)
+            self.context.main_code.arrive()
             # An irregular epoch can be saved only after its closing code, so a whole one runs that code first.
             is_whole_and_unsaved = position.is_exhausted and steps.history.irregular
             if steps.end_reason and not is_whole_and_unsaved:
@@ -284,6 +287,8 @@ class BatchLoop:
         """
         position = self._position
         loader = self._loader
+        if not iteration:
+            self.context.main_code.reach(Place.BATCH)
         if not self._open(start, iteration):
             return None
         while not iteration and (corrected := loader.prepare(position.start)) is not None:
@@ -291,6 +296,7 @@ class BatchLoop:
             if not (loader.order.batch(corrected) and self._open(corrected)):
                 return None
         context = self.context
+        context.main_code.arrive()
         if context.sliced is not None:
             context.mesh.writes.check()
             if is_watched(self._steps.global_step):

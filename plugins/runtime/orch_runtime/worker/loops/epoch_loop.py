@@ -22,6 +22,7 @@ from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.batch_loop import BatchLoop
 from orch_runtime.worker.loops.loop_guard import ScriptStopped
+from orch_runtime.worker.outputs.loop_points import Place
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.user_code.loadable_code import has_library_for_orch, may_mention
 from orch_runtime.worker.view.control_bridge import Ended
@@ -72,6 +73,7 @@ class Epochs:
         position = self._position
         if not steps.started:
             context.double_resume.end_setup()
+            context.main_code.search_script()
             context.prepared.close()
             sharding_checks.check_setup(context.mesh, context.prepared, steps.carried.names)
             steps.carried.holds_results = steps.carried.name in context.prepared.internal
@@ -107,6 +109,8 @@ class Epochs:
                 if position.is_own_loop:
                     steps.starting_point.settle_first_rates()
                 context.reporter.tell_epoch(position.epoch)
+                context.main_code.reach(Place.EPOCH)
+                context.main_code.arrive()
                 seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
                 yield position.epoch
                 self._guard.check()
@@ -193,6 +197,8 @@ class Epochs:
         if steps.applied is None or steps.history.training is None:
             raise self._guard.wrong(f"training has ended before its first step: {USE_LOADER}")
         self._batch_loop.batch = None
+        self._context.main_code.reach(Place.END)
+        self._context.main_code.arrive()
         steps.end(why, position.resume_cursor())
         steps.epoch.end()
         self._context.reporter.finished(steps.resumed_at)

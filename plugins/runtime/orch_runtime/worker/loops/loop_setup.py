@@ -10,6 +10,7 @@ These modules implement the loops:
 `passes.py`                the passes of one step
 `sliced_passes.py`         the merging of a pass's results among the processes of one worker
 `current_pass.py`          the pass that the script is in, and what it has logged there
+`main_code.py`             the code that only the main worker runs, which must not be skipped
 `loop_position.py`         the current epoch and batch, which all of these share
 `loop_guard.py`            the first error, which is raised again if the script swallows it
 =========================  ===================================================================
@@ -47,6 +48,7 @@ from orch_runtime.worker.loops.kept_variables import KeptVariables
 from orch_runtime.worker.loops.loader_loop import LoaderLoop
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.main_code import MainCode
 from orch_runtime.worker.loops.micro_batch_loop import Steps
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.passes import PassContext
@@ -64,6 +66,7 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.step_profiler import StepProfiler
 from orch_runtime.worker.step.stopwatch import Stopwatch
+from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.decisions import Decisions
 
 T = TypeVar("T")
@@ -86,6 +89,7 @@ class LoopSetup:
     def __init__(
         self,
         setting: WorkerSettings,
+        bridge: ControlBridge,
         steps: StepDriver,
         prepared: Prepared,
         reporter: Reporter,
@@ -125,6 +129,7 @@ class LoopSetup:
             PortMistakes(result_warnings.warn, decisions.decide_for_run),
             DoubleResume(steps, outputs),
             KeptVariables(self.variables),
+            MainCode(setting, bridge, steps, self.position, outputs),
             Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
             mesh,
             sliced if mesh.ranks.size > 1 else None,

@@ -29,6 +29,7 @@ from orch_runtime.worker.loops.double_resume import DoubleResume
 from orch_runtime.worker.loops.kept_variables import KeptVariables
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.main_code import MainCode
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.progress_reporter import Reporter
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
@@ -55,6 +56,7 @@ class PassContext:
     mistakes: PortMistakes
     double_resume: DoubleResume
     kept_variables: KeptVariables
+    main_code: MainCode
     stopwatch: Stopwatch
     mesh: LocalMesh
     sliced: SlicedPasses | None  # None if the worker has one process

@@ -44,7 +44,6 @@ class Reporter:
         outputs: ScriptOutputs,
     ) -> None:
         self._outputs = outputs
-        self._noted_step = -1
         self._any_hardware = setting.spec.mixed_hardware
         self._sync = setting.spec.sync
         self._is_mean = is_mean
@@ -96,9 +95,6 @@ class Reporter:
 
     def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
         """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
-        if step is not None and step != self._noted_step:
-            self._noted_step = step
-            self._outputs.advance()
         if self._guard is not None and step is not None:
             self._guard.computes(step)
         if self._notes is not None:
@@ -106,7 +102,6 @@ class Reporter:
 
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
-        self._outputs.advance()
 
     def report_profile(self, profile: StepProfile | None) -> None:
         self._bridge.tell(profile=profile)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from orch_runtime.worker.loops.batch_loop import BatchLoop
+from orch_runtime.worker.outputs.loop_points import Place
 from orch_runtime.worker.view.decisions import STATE_PREFIX, Decisions
 
 ENTRANCE = f"{STATE_PREFIX}the loop over steps"
@@ -49,6 +50,7 @@ class StepLoop:
         self._position.max_epochs = count
         self._steps.epoch.begin(self._position.epoch)
         self._batch_loop.context.reporter.tell_epoch(self._position.epoch)
+        self._batch_loop.context.main_code.reach(Place.EPOCH)
 
     def postpone_state(self) -> None:
         """Delay loading the job's training state into the script's objects on a worker that joins or resumes.

@@ -10,5 +10,10 @@ script before its training loop, and the *main worker* is `w0`. :mod:`.script_ou
 * :mod:`.setup_retry` retries a set-up that fails because output files exist. :mod:`.hidden_paths` then hides them.
 * :mod:`.own_checkpoints` keeps a set-up from loading checkpoints that the script has saved itself.
 * :mod:`.interrupted_block` decides whether it is safe to repeat the code in which the main worker has died.
+* :mod:`.setup_subprocesses` backs up those files before a set-up starts a process, whose file operations are unseen.
+* :mod:`.main_progress` records the last of the :mod:`.loop_points` that the main worker has passed.
+* :mod:`.log_marks` removes the rows of steps that run again, and :mod:`.once_appends` those of a repeated `run.once`.
+* :mod:`.contested_paths` explains an error that comes from several workers using one path.
+* :mod:`.old_stops` reads what release 0.1 has recorded at a stop.
 * :mod:`.differences` warns about files that may still differ from those of a run without failures.
 """

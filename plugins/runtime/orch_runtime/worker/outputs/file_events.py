@@ -2,7 +2,7 @@
 
 An audit hook (PEP 578) sees the calls of `open`, `os`, `pathlib` and `shutil` alike, and does not change them.
 `torch.save` and the reader of safetensors open their files in C++, so they are wrapped. Other native code and child
-processes are not seen.
+processes are not seen, but the start of a child process is.
 """
 
 import os
@@ -69,7 +69,11 @@ _EVENTS: dict[str, tuple[Operation, int, int | None]] = {
     "os.symlink": (Operation.WRITE, 1, 2),
 }
 
+_STARTS_PROCESS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.fork", "os.forkpty"})
+_AUDITED = frozenset({*_EVENTS, *_STARTS_PROCESS})
+
 _listeners: list[Callable[[FileEvent], None]] = []
+_process_listeners: list[Callable[[], None]] = []
 _thread = threading.local()
 _is_installed = False
 
@@ -85,12 +89,24 @@ def listening(listener: Callable[[FileEvent], None]) -> Iterator[None]:
             PATCH.wrap(torch.serialization, "_open_zipfile_writer", _open_for_torch)
         PATCH.set(torch.UntypedStorage, "from_file", staticmethod(partial(_map_file, torch.UntypedStorage.from_file)))
         os.register_at_fork(after_in_child=_listeners.clear)
+        os.register_at_fork(after_in_child=_process_listeners.clear)
     _listeners.append(listener)
     try:
         yield
     finally:
         if listener in _listeners:
             _listeners.remove(listener)
+
+
+@contextmanager
+def before_child_processes(listener: Callable[[], None]) -> Iterator[None]:
+    """Call `listener` before the script's threads start a process. This works only inside :func:`listening`."""
+    _process_listeners.append(listener)
+    try:
+        yield
+    finally:
+        if listener in _process_listeners:
+            _process_listeners.remove(listener)
 
 
 @contextmanager
@@ -129,7 +145,7 @@ def _map_file(original: Callable[..., Any], filename: Any, *args: Any, **options
 
 
 def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name in _EVENTS and _listeners:  # keep this function short: even `id()` calls it
+    if name in _AUDITED and _listeners:  # keep this function short: even `id()` calls it
         _report(name, args)
 
 
@@ -137,6 +153,10 @@ def _report(name: str, args: tuple[Any, ...]) -> None:
     if not is_observed() or (name == "open" and isinstance(args[0], int)):
         return
     with unobserved():
+        if name in _STARTS_PROCESS:
+            for process_listener in [*_process_listeners]:
+                process_listener()
+            return
         try:
             event = _event_of(name, args)
         except (OSError, TypeError, ValueError):  # the script gets the error of its own call

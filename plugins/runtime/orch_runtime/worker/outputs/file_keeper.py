@@ -25,11 +25,12 @@ class FileKeeper:
         self._warn = warn
         self._paths: set[str] = set()
 
-    def keep(self, path: str, clash: Clash, *, copies: bool = False) -> None:
+    def keep(self, path: str, clash: Clash, *, copies: bool = False, source: str = "") -> None:
         """Back up the current version of a file or an empty folder. See `KeptFiles.keep`."""
         outermost = [path, *filter(self._record.use_of, folders_above(path))][-1]
         try:
-            self._files.keep(path, clash, owner=self._owner, copies=copies, beside=os.path.dirname(outermost))
+            beside = os.path.dirname(outermost)
+            self._files.keep(path, clash, owner=self._owner, copies=copies, beside=beside, source=source)
         except FileNotFoundError:  # another worker's set-up has kept and deleted it
             pass
         except OSError as error:  # the script must not take this for an error of its own call, and ignore it

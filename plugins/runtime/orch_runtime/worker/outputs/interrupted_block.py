@@ -17,7 +17,7 @@ import json
 import os
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -167,14 +167,7 @@ class InterruptedBlock:
         if event.operation is Operation.APPEND and len(self.present.sizes) >= APPENDS_KEPT:
             self._written.add(event.path)
             return f"it had appended to more than {APPENDS_KEPT} files"
-        if event.source and event.source not in self._written:
-            with suppress(OSError):
-                if os.path.isdir(event.source) or os.lstat(event.source).st_mtime < self._began_at:
-                    return f"it had already moved {shown(event.source)} to {shown(event.path)}"
-        was_read = not self._read.isdisjoint((event.path, event.given))
-        if (was_read and not os.path.isdir(event.path)) or (event.operation is Operation.WRITE and size_of(event.path)):
-            return f"it had already changed {shown(event.path)}, which it reads"
-        return ""
+        return obstacle_in(event, self._read, self._written, since=self._began_at)
 
     def _write(self) -> None:
         line = json.dumps([vars(self.present or Attempt(run=self._run)), self.logged_at, self._root])
@@ -183,6 +176,21 @@ class InterruptedBlock:
                 self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
                 weakref.finalize(self, os.close, self._file)
             os.pwrite(self._file, f"{line}\n".encode(), 0)
+
+
+def obstacle_in(event: FileEvent, read: Set[str], written: Set[str], *, since: float) -> str:
+    """Return why code that performs the file operation `event` must not run twice, or "" if it may.
+
+    The code began at the Unix time `since`. It has `read` some files that it had not `written` itself.
+    """
+    if event.source and event.source not in written:
+        with suppress(OSError):
+            if os.path.isdir(event.source) or os.lstat(event.source).st_mtime < since:
+                return f"it had already moved {shown(event.source)} to {shown(event.path)}"
+    was_read = not read.isdisjoint((event.path, event.given))
+    if (was_read and not os.path.isdir(event.path)) or (event.operation is Operation.WRITE and size_of(event.path)):
+        return f"it had already changed {shown(event.path)}, which it reads"
+    return ""
 
 
 def _drop_repetition(path: str, start: int, stop: int) -> bool:

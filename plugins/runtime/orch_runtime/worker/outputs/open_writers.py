@@ -35,6 +35,8 @@ class OpenWriters:
         self._sizes: dict[str, int] = {}
         self._unbuffered: dict[int, tuple[str, os.stat_result]] = {}  # the descriptors without a known object
         self._opened: dict[str, int] = {}  # paths that may have an unknown object, with their size at the opening
+        self._offsets: dict[str, int] = {}  # of this process's descriptors at the last flush
+        self.shared: set[str] = set()  # the open files to which something else has written since the last flush
         self._searches = 0
         self._next_search_at = 0.0
 
@@ -71,8 +73,9 @@ class OpenWriters:
         self._next_search_at = began + (time.monotonic() - began) / SEARCH_SHARE
 
     def flush(self) -> list[str]:
-        """Flush the script's open files, and return the paths of those that have changed since the last call."""
+        """Flush the script's open files, and return the paths of those that it has changed since the last call."""
         before, self._sizes = self._sizes, {}
+        offsets_before, self._offsets = self._offsets, {}
         for file, path in [*self._files.items()]:
             if _is_closed(file):
                 del self._files[file]
@@ -80,9 +83,14 @@ class OpenWriters:
             with suppress(OSError, ValueError):
                 file.flush()
                 self._sizes[path] = os.fstat(file.fileno()).st_size
+                self._offsets[path] = max(self._offsets.get(path, 0), os.lseek(file.fileno(), 0, os.SEEK_CUR))
         touched = self._check_unbuffered()
         sizes = self._sizes | {path: size_of(path) for path in before.keys() - self._sizes.keys()}
-        return [path for path, size in sizes.items() if size != before.get(path, size) or path in touched]
+        changed = [path for path, size in sizes.items() if size != before.get(path, size) or path in touched]
+        # Only this process's own writes move its offset.
+        self.shared = {path for path in changed if self._offsets.get(path, sizes[path]) != sizes[path]}
+        of_others = {path for path in self.shared if self._offsets[path] == offsets_before.get(path)}
+        return [path for path in changed if path not in of_others]
 
     def _check_unbuffered(self) -> set[str]:
         """Check the script's open files that cannot be flushed because no Python file object was found for them.

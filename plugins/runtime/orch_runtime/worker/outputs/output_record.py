@@ -61,6 +61,8 @@ class OutputRecord:
         began_at: The Unix time at which the job first started, before any resume.
         trained_at: The Unix time at which training first began.
         is_adapted: Whether the script trains through a framework such as Lightning, and not with orch's own API.
+        losses: For each file that a subprocess has destroyed in this run, the time of that change in nanoseconds.
+        rows_of_old_stop: For each log, the step, offset and checksum of the rows that `old_stops` removes.
         warnings: The warnings about output files so far. The dictionary serves as an ordered set.
     """
 
@@ -77,6 +79,8 @@ class OutputRecord:
         self.began_at = started_at
         self.trained_at = math.inf
         self.is_adapted = False
+        self.losses: dict[str, int] = {}
+        self.rows_of_old_stop: dict[str, tuple[int, int, int | None]] = {}
         self.warnings: dict[str, None] = {}
         self._pauses: dict[tuple[str, str, float], float] = {}  # the end of each, by slot, folder and beginning
         self._read_bytes: dict[str, int] = defaultdict(int)
@@ -142,6 +146,9 @@ class OutputRecord:
         """
         if self.slot == MAIN or any(slot == self.slot for slot, _, _ in self._pauses):
             self._write({"trains": time.time(), "is_adapted": self.is_adapted})
+
+    def add_loss(self, path: str, changed_ns: int) -> None:
+        self._write({"lost": path.removeprefix(f"{self.root}/"), "at": changed_ns, "run": self._run})
 
     def add_warning(self, text: str) -> None:
         if text not in self.warnings and len(self.warnings) < WARNINGS_KEPT:
@@ -234,6 +241,10 @@ class OutputRecord:
                 self.made_at.setdefault(os.path.join(self.root, path), step)
             case {"link": path, "to": target}:
                 self.links.setdefault(os.path.join(self.root, path), {})[target] = None
+            case {"lost": path, "at": changed_ns, "run": self._run}:
+                self.losses[os.path.join(self.root, path)] = changed_ns
+            case {"provisional": path, "rows": [step, start, checksum]}:
+                self.rows_of_old_stop[os.path.join(self.root, path)] = step, start, checksum
             case {"warning": text}:
                 self.warnings[text] = None
             case {"path": _}:

@@ -9,7 +9,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import Clash, shown
@@ -26,6 +26,7 @@ from orch_runtime.worker.outputs.output_record import (
     folders_above,
     is_within,
 )
+from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 
 DESTRUCTIVE = (Operation.TRUNCATE, Operation.REMOVE, Operation.RENAME)
 REFRESH_S = 1.0  # how long the cached output record is trusted for files that have not changed since it was read
@@ -44,10 +45,16 @@ class RepeatedSetup:
     """
 
     def __init__(
-        self, record: OutputRecord, keeper: FileKeeper, warn: Callable[[str], None], is_own: Callable[[str], bool]
+        self,
+        record: OutputRecord,
+        keeper: FileKeeper,
+        subprocesses: SetupSubprocesses,
+        warn: Callable[[str], None],
+        is_own: Callable[[str], bool],
     ) -> None:
         self._record = record
         self._keeper = keeper
+        self._subprocesses = subprocesses
         self._warn = warn
         self._is_own = is_own
         self.began_at = time.time()
@@ -101,7 +108,9 @@ class RepeatedSetup:
 
     def put_back(self) -> None:
         """Restore the output files that the script has deleted or overwritten on its way to the training loop."""
-        if paths := self._keeper.put_back():
+        paths = self._keeper.put_back()
+        self._subprocesses.restore()
+        if paths := [*paths, *self._keeper.put_back()]:
             text = f"the set-up has deleted or overwritten {differences.listed(paths)}; training's data is back"
             print(f"orch: {text}", file=sys.stderr, flush=True)
 
@@ -109,11 +118,15 @@ class RepeatedSetup:
         """Stop protecting the job's output files, now that the script's code before the training loop has ended.
 
         Every new worker runs that code again. Files that were hidden from it become visible, and files that it deleted
-        or overwrote are restored. If it has appended to a file again, the user gets a warning.
+        or overwrote are restored.
         """
         self.stop_hiding()
         self.put_back()
-        if grown := [path for path, size in self._appended.items() if size_of(path) > size]:
+
+    def report_appends(self, removed_bytes: Mapping[str, int]) -> None:
+        """Warn if the set-up has appended to a file again. `removed_bytes` are those that orch has since taken out."""
+        grown = [path for path, size in self._appended.items() if size_of(path) + removed_bytes.get(path, 0) > size]
+        if grown:
             self._warn(f"the script's set-up has run again, and has appended to {differences.listed(grown)} again")
 
     def _note(self, event: FileEvent) -> None:

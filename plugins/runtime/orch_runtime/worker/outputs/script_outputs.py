@@ -9,25 +9,33 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
-from orch_runtime.worker.outputs import differences
+from orch_runtime.local.subprocess_backups import SubprocessBackups
+from orch_runtime.worker.outputs import contested_paths, differences, old_stops
 from orch_runtime.worker.outputs.differences import listed
-from orch_runtime.worker.outputs.file_events import FileEvent, Operation, listening, unobserved
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, InterruptedBlock
+from orch_runtime.worker.outputs.log_marks import LogMarks
+from orch_runtime.worker.outputs.loop_points import Place, Point
+from orch_runtime.worker.outputs.main_progress import MainProgress
+from orch_runtime.worker.outputs.once_appends import OnceAppends
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
+from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.process.settings import WorkerSettings
+
+T = TypeVar("T")
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
 STORED = re.compile(rf"\.?[0-9a-f]{{11}}-|{POOL.rstrip('/')}(/|$)")  # a run's checkpoints and records, and the pool
@@ -53,6 +61,8 @@ class ScriptOutputs:
     Attributes:
         may_be_adapted: Whether the script seems to train through a framework such as Lightning. That is assumed if it
             has imported one and has not called ``orch.init()``.
+        main_progress: The main worker's record of its way through the loop. It is None in all other processes.
+        is_fast_forwarding: Returns whether the script is still on its way to the point at which the job continues.
     """
 
     def __init__(
@@ -67,7 +77,11 @@ class ScriptOutputs:
         self._report = warn
         self._restart = restart
         self.may_be_adapted = False
-        self._is_watching = self._has_main_gap = False
+        self.main_progress: MainProgress | None = None
+        self.is_fast_forwarding = position.is_fast_forwarding
+        self._is_watching = False
+        self._last_event: FileEvent | None = None  # of the script's thread, since the last point of the loop
+        self._once: OnceAppends | None = None  # while this worker makes a call of `run.once`
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
         self._writers = OpenWriters()
@@ -77,22 +91,26 @@ class ScriptOutputs:
         """Observe the file operations of the script that runs in this context, to protect its output files.
 
         Raises IncompleteEnd if an earlier worker in slot `w0` died in the code after training, and running that code
-        again is unsafe.
+        again is unsafe. Raises OrchError at the script's end if a subprocess has destroyed a file for good.
         """
         if self._setting.folder is None or not self._setting.spec.integrations:
             yield
             return
         self._start(self._setting.folder)
         process = os.getpid()
-        with listening(self._observe):
+        with listening(self._observe), before_child_processes(self._before_subprocess):
             try:
                 yield
             except (Exception, SystemExit) as error:
                 if os.getpid() == process and not isinstance(error, OrchError):
                     self.retry_setup(traceback.format_exception_only(error)[0].strip())
+                    self._explain(error)
                 raise
             else:
                 self.retry_setup("the script has ended without training", only_if_trained=True)
+                if os.getpid() == process and self._is_watching:
+                    with unobserved():
+                        self._subprocesses.check_losses()
             finally:
                 if os.getpid() == process:
                     self.stop()
@@ -113,13 +131,18 @@ class ScriptOutputs:
         record.refresh()
         self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
         self._keeper.adopt(from_all=False)
-        self._setup = RepeatedSetup(record, self._keeper, self._warn, self._is_own)
+        self._subprocesses = SetupSubprocesses(SubprocessBackups(folder), record, self._keeper, self._is_precious)
+        self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
         self._setup.put_back()
+        self._subprocesses.restore(also_for_others=True)
+        self._setup.put_back()
+        self._logs = LogMarks(folder, record.root, self._writers)
         self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
             record.add_pause("/", self._setup.began_at)
-            self._has_main_gap = incarnation > 1
+            self.main_progress = MainProgress(folder, run, first_run=record.began_at)
+            self._logs.note_start(record.paths(Use.LOG))
             self._block = InterruptedBlock(
                 folder / "block", run, self._keeper, self._writers, self._warn, first_run=record.began_at
             )
@@ -128,7 +151,9 @@ class ScriptOutputs:
                     f"training is complete, but the main worker has died in the code after it. orch does not run that "
                     f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
                 )
-        self._training = TrainingWrites(record, self._keeper, self._writers, self._block, self._position, self._warn)
+        self._training = TrainingWrites(
+            record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn
+        )
         attempts = f"{run} {setting.generation}"
         self._retry = SetupRetry(folder / f"retry-{name}", attempts)
         self._checkpoints = OwnCheckpoints(folder / f"checkpoints-{slot}", attempts, record, self._is_scripts_output)
@@ -149,8 +174,10 @@ class ScriptOutputs:
             return
         if self._is_in_setup:
             self._setup.end()
+            self._setup.report_appends({})
         else:
             self._flush()
+            self._training.close_logs()
             if self._block is not None:
                 self._block.end()
                 self._links.repair()  # a new worker may not have reached its loop
@@ -168,6 +195,19 @@ class ScriptOutputs:
         """Return whether `path` belongs to orch, whose checkpoints may be inside the script's output folder."""
         is_stored = path == self._store or STORED.match(path.removeprefix(f"{self._store}/")) is not None
         return is_stored or any(is_within(path, folder) for folder in self._folders)
+
+    def _is_precious(self, path: str) -> bool:
+        """Return whether a file in the script's output folders must survive the subprocesses of a set-up."""
+        if self._is_own(path):  # running members delete old checkpoints, and write new ones
+            return is_within(path, self._store) and not self._joins_others and not os.path.isdir(path)
+        return self._setup.is_output(path)
+
+    @unobserved()
+    def _explain(self, error: BaseException) -> None:
+        if self._last_event is None or self._setting.spec.workers == 1:
+            return
+        if hint := contested_paths.hint(error, self._last_event, self._record):
+            error.add_note(hint)
 
     def _is_scripts_output(self, path: str) -> bool:
         return not self._is_own(path) and self._setup.is_output(path)
@@ -324,6 +364,10 @@ class ScriptOutputs:
         if self._is_watching and self._retry.remedy is not Remedy.HIDE_OUTPUT:
             self._setup.stop_hiding()
 
+    def _before_subprocess(self) -> None:
+        if self._is_watching and self._is_in_setup and not self._position.has_reached_loops():
+            self._subprocesses.before_subprocess()
+
     def _watch_checkpoints(self, event: FileEvent) -> None:
         if event.operation in (Operation.TRUNCATE, Operation.RENAME):
             self._checkpoints.note_write(event.path)
@@ -333,6 +377,90 @@ class ScriptOutputs:
                 self._avoid_checkpoints()
 
     # ---------------------------------------------------------------- training
+
+    def reach(self, point: Point, *, is_announced: bool) -> None:
+        """Record that the script has completed its code before `point`, and flush its open log files.
+
+        `is_announced` is true if all workers know that the main worker may write files in the code that follows.
+        """
+        if not self._is_watching:
+            return
+        if self._is_in_setup:
+            with unobserved():
+                self._setup.put_back()
+                self._logs.note_loop()
+        else:
+            self.advance()
+            if point.place is Place.END:
+                with unobserved():
+                    self._training.close_logs()
+        self._logs.point = point
+        self._training.is_announced = is_announced
+        self._last_event = None
+
+    def arrive(self, point: Point) -> None:
+        """End the set-up if the script has the job's state at `point`, where it may have waited for that state."""
+        if self._is_watching and self._is_in_setup:
+            self._logs.point = point
+            if point.place is Place.END or not self._position.is_fast_forwarding():
+                with unobserved():
+                    self._end_setup()
+
+    def expect_main_code(self) -> None:
+        """Record that all workers know that the main worker may write files before the loop's next point."""
+        if self._is_watching:
+            self._training.is_announced = True
+
+    def has_new_unannounced_writes(self) -> bool:
+        """Return whether, since the last call, the main worker has written another file without such a sign."""
+        if not self._is_watching or not self._training.has_new_unwatched:
+            return False
+        self._training.has_new_unwatched = False
+        return True
+
+    @unobserved()
+    def unannounced_files(self) -> str:
+        """Return the names of the files that the main worker writes without such a sign, if no other worker does."""
+        self._record.refresh()
+        others_write = any(
+            Use.UNWATCHED in use and slot != MAIN for uses in self._record.uses.values() for slot, use in uses.items()
+        )
+        return "" if others_write else self.main_only_files(unwatched=True)
+
+    @unobserved()
+    def report_main_gap(self, *, unwatched: bool) -> None:
+        """Warn that training has gone on without a main worker. See :meth:`main_only_files` for `unwatched`."""
+        if files := self.main_only_files(unwatched=unwatched):
+            self._warn(
+                f"the main worker was replaced before step {self._position.step() + 1}, so what it writes to {files} "
+                f"may be incomplete: `run.once` and `run.save` write on whichever worker is alive"
+            )
+
+    @unobserved()
+    def restore_folder(self, path: object) -> None:
+        """Create the folder for the file `path` again, if another worker's set-up may just have deleted it."""
+        if self._is_watching and not self._is_in_setup and isinstance(path, str | os.PathLike):
+            self._subprocesses.restore_folder(os.path.realpath(path))
+
+    def repeatable(self, act: Callable[[], T], call: int) -> Callable[[], T]:
+        """Wrap the function of a ``run.once``, so that a second attempt does not double the rows of the first.
+
+        `call` is a number that tells this call from all others of the present workers, and is equal on all of them.
+        """
+        if not self._is_watching or not self._position.is_training():
+            return act
+
+        def attempt() -> T:
+            name = f"{self._setting.started_at} {self._setting.generation} {call}"
+            self._once = OnceAppends(self._folder / "once", name)
+            with unobserved():
+                self._once.undo()
+            try:
+                return act()
+            finally:
+                self._once = None
+
+        return attempt
 
     def advance(self) -> None:
         """Flush the script's open log files, and restore any output files that orch has backed up to protect them.
@@ -429,6 +557,10 @@ class ScriptOutputs:
         self._writers.find()
         self._writers.flush()
         self._setup.end()
+        if self._block is not None and self._setting.spec.resume:
+            old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self._warn)
+        logs_with_old_rows = self._rewind_logs()
+        self._setup.report_appends(self._logs.removed_bytes)
         self._links.repair()
         self._retry.succeed()
         self._record.add_training()
@@ -439,14 +571,25 @@ class ScriptOutputs:
         for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
             self._report(text)
         step = self._position.step()
-        logs = self._record.paths(Use.DIRECT | Use.LOG)
-        if self._block.logged_at > step and logs:
-            self._warn(f"the steps after step {step} run again, so {listed(logs)} may have their lines twice")
-        elif self._has_main_gap and not self._record.is_adapted and (files := self.main_only_files(unwatched=True)):
+        if self._block.logged_at > step and logs_with_old_rows:
             self._warn(
-                f"the main worker was replaced before step {step + 1}, so what it writes to {files} may "
-                f"be incomplete: `run.once` and `run.save` write on whichever worker is alive"
+                f"the steps after step {step} run again, so {listed(logs_with_old_rows)} may have their lines twice"
             )
+
+    def _rewind_logs(self) -> list[str]:
+        """On the main worker, remove the rows that the job is going to write again. Return the logs that keep some."""
+        record = self._record
+        if self.main_progress is None or self._logs.point.place == Place.END:
+            return []
+        record.refresh()
+        earlier = self.main_progress.earlier
+        self._training.repeats_until = earlier.point
+        of_main = differences.main_only_files(record, Use.DIRECT | Use.LOG)
+        direct = record.paths(Use.DIRECT | Use.LOG)
+        # Running members may be appending to the logs of `run.once`.
+        of_any_worker = {*record.paths(Use.LOG)} - {*direct} if self._position.has_restored() else ()
+        rewound = {path for path in (*of_main, *of_any_worker) if self._logs.rewind(path, earlier)}
+        return [path for path in direct if path not in rewound]
 
     def _observe(self, event: FileEvent) -> None:
         if not self._is_watching:
@@ -472,7 +615,14 @@ class ScriptOutputs:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
+            if is_script and self.main_progress is not None and self._position.is_training():
+                self.main_progress.observe(event)
+            if is_script and self._once is not None and event.operation is Operation.APPEND:
+                self._once.note_append(path)
+            self._subprocesses.observe(event)
             self._training.observe(event, is_script=is_script)
+        if is_script:
+            self._last_event = event
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
         if event.operation in OPENS:
@@ -489,6 +639,8 @@ class ScriptOutputs:
     def _flush(self) -> None:
         if self._is_watching and not self._is_in_setup:
             self._training.flush()
+            with unobserved():
+                self._subprocesses.keep_written()
 
     def _report_writers(self) -> None:
         self._record.refresh()

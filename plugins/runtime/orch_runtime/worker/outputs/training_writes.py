@@ -2,13 +2,17 @@
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from orch_runtime.local.kept_files import Clash, is_text, shown
 from orch_runtime.worker.outputs import repeated_folders
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import InterruptedBlock
+from orch_runtime.worker.outputs.log_marks import LogMarks
+from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Place
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
 
@@ -22,6 +26,7 @@ class ScriptPosition:
     is_fast_forwarding: Callable[[], bool]
     is_training: Callable[[], bool]
     continues_job: Callable[[], bool]  # the worker will get a state of the job, and does not begin at step 0
+    has_restored: Callable[[], bool]  # it has begun from a checkpoint or at step 0, and not beside other members
 
 
 class TrainingWrites:
@@ -34,6 +39,9 @@ class TrainingWrites:
         earlier: For each path, flags that say how the previous processes in this worker's slot have used it.
         manner: The flags with which writes by the script's thread are currently recorded. They say, for example,
             whether another worker would complete the write if this one died.
+        is_announced: Whether a test for the main worker has shown all workers that the present code may write files.
+        has_new_unwatched: Whether the main worker has written another file without such a test. The reader resets it.
+        repeats_until: The last point of the loop that an earlier main worker has reached.
     """
 
     def __init__(
@@ -42,6 +50,7 @@ class TrainingWrites:
         keeper: FileKeeper,
         writers: OpenWriters,
         block: InterruptedBlock | None,
+        logs: LogMarks,
         position: ScriptPosition,
         warn: Callable[[str], None],
     ) -> None:
@@ -49,10 +58,14 @@ class TrainingWrites:
         self._keeper = keeper
         self._writers = writers
         self._block = block
+        self._logs = logs
         self._position = position
         self._warn = warn
         self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
         self.manner = Use.DIRECT | Use.UNWATCHED
+        self.is_announced = False
+        self.has_new_unwatched = False
+        self.repeats_until = BEFORE_TRAINING
         self._unclosed: set[str] = set()  # the files that the main worker has written since the last step began
         self._unopened_logs = {
             path for path, use in self.earlier.items() if use & (Use.HELD | Use.LOG) and Use.REWRITTEN not in use
@@ -69,6 +82,8 @@ class TrainingWrites:
         for path in self._writers.buffered:
             if os.path.isfile(path) and not is_text(path):
                 self._record.add(path, Use.WRITTEN | Use.HELD)
+            elif os.path.isfile(path):
+                self._begin_append(path, size_of(path))
 
     def _claim_folder(self, folder: str) -> bool:
         """Return whether the script's `mkdir` of an existing folder may be treated as a harmless repetition.
@@ -80,6 +95,14 @@ class TrainingWrites:
         if may_repeat:
             self._record.add_folder(folder, self._position.step())
         return may_repeat
+
+    def _allow_removal_again(self, path: str) -> None:
+        """Create the file `path` for the script to delete, if this code has deleted it before the job went back."""
+        is_repeated = BEFORE_TRAINING < self._logs.point <= self.repeats_until and self._logs.point.place != Place.END
+        is_jobs_file = Use.WRITTEN in self._record.use_of(path) and path not in self._record.made_at
+        if is_repeated and is_jobs_file and not os.path.lexists(path):
+            with suppress(OSError):  # the script gets the error of its own call
+                Path(path).touch()
 
     def note_open(self, path: str) -> None:
         """Record that this process has opened the file `path`.
@@ -100,6 +123,7 @@ class TrainingWrites:
                     for ancestor in (path, *folders_above(path))
                 ):
                     self._keeper.keep(path, Clash.DISCARD)  # the end of an earlier run has moved training's files there
+                self._allow_removal_again(path)
             case Operation.MAKE_FOLDER:
                 if self._position.is_training() and not os.path.lexists(path):
                     self._record.add_folder(path, self._position.step())
@@ -110,14 +134,47 @@ class TrainingWrites:
                 use |= Use.NONE if os.path.lexists(path) else Use.CREATED
                 use |= Use.LOG if event.operation is Operation.APPEND else Use.NONE
                 self._add(path, use | (self.manner if is_script and not event.is_descriptor else Use.NONE))
+                if event.operation is Operation.APPEND and is_script:
+                    self._begin_append(path, size_of(path))
+                elif event.operation is not Operation.APPEND and Use.LOG in self._record.use_of(path):
+                    self._logs.forget(path)
 
     def flush(self) -> None:
         """Flush the files that stay open, and record those that have grown."""
-        if self._writers:
-            with unobserved():
-                self._writers.find()
-                for path in self._writers.flush():
-                    self._add(path, Use.LOG | Use.HELD | self.manner)
+        if not (self._writers or self._logs.open_logs):
+            return
+        with unobserved():
+            self._writers.find()
+            sizes_before = self._writers.sizes
+            grown = self._writers.flush()
+            for path in grown:
+                self._add(path, Use.LOG | Use.HELD | self.manner)
+                if path not in self._logs.open_logs and os.path.isfile(path) and is_text(path):
+                    self._begin_append(path, sizes_before.get(path, 0))
+            self._mark_logs(grown)
+
+    def close_logs(self) -> None:
+        """Record that training appends nothing more to the logs that are still open."""
+        for path in self._logs.open_logs:
+            self._logs.end_append(path, stays_open=False)
+
+    def _begin_append(self, path: str, size: int) -> None:
+        """Record an append of training that the job would repeat after a return to a checkpoint."""
+        is_own_copy = Use.DIRECT in self.manner and self._block is None  # every worker may write such a log
+        if not is_own_copy and self._logs.point.place != Place.END:
+            self._logs.begin_append(path, size)
+
+    def _mark_logs(self, grown: list[str]) -> None:
+        held = self._writers.sizes
+        is_sent_once = self.manner == Use.DIRECT  # a framework's adapter never repeats the reports to its loggers
+        for path in self._logs.open_logs:
+            if path in held and path not in grown and path not in self._writers.shared:
+                continue
+            is_mid_stream = path in held and not (os.path.isfile(path) and is_text(path))  # as in a gzip file
+            if is_sent_once or is_mid_stream or path in self._writers.shared:
+                self._logs.keep_rows(path)
+            else:
+                self._logs.end_append(path, stays_open=path in held)
 
     def note_closed(self) -> None:
         """Record which of the main worker's new files it has closed, so that its death can no longer cut them off."""
@@ -148,10 +205,11 @@ class TrainingWrites:
         if self._block is not None and Use.UNWATCHED in use:
             if Use.LOG in use:
                 self._block.note_log(self._position.step())
-            if self._block.present is not None:
+            if self._block.present is not None or self.is_announced:
                 use &= ~Use.UNWATCHED
             elif Use.CLOSED in self._record.use_of(path):
                 use |= Use.REOPENED
             else:
                 self._unclosed.add(path)
+            self.has_new_unwatched |= Use.UNWATCHED in use & ~self._record.use_of(path, self._record.slot)
         self._record.add(path, use | Use.WRITTEN)

@@ -183,8 +183,9 @@ class Run:
     def is_main(self) -> bool:
         """Whether this is the main worker (`w0`), which should write logs and print messages.
 
-        The value never changes while the process lives. If the main worker dies, the job has none until its replacement
-        has joined. With ``--procs-per-worker`` it is true in only one process of that worker.
+        The value never changes while the process lives. If the script does more than print under this test, training
+        waits for a dead main worker's replacement. With ``--procs-per-worker`` it is true in only one process of that
+        worker.
         """
         self._session.note_is_main_read()
         return self._session.is_main
@@ -617,8 +618,9 @@ class Run:
         Raises:
             LoopError: The method is called in a pass.
         """
-        with self._session.outputs.for_job():
-            return self._session.gathering.once(act)
+        outputs = self._session.outputs
+        with outputs.for_job():
+            return self._session.gathering.once(outputs.repeatable(act, self._session.steps.next_step))
 
     def weigh(self, count: Any) -> None:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.

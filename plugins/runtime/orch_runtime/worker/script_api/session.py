@@ -132,6 +132,7 @@ class Session:
             is_fast_forwarding=lambda: self.steps.repeats or self._awaits_first_batch,
             continues_job=lambda: self.step > 0,
             is_training=lambda: self.loops.position.in_epochs,
+            has_restored=lambda: self.steps.has_restored,
         )
         self.outputs: ScriptOutputs = ScriptOutputs(setting, position, result_warnings.warn, bridge.restart)
         self.reporter = Reporter(
@@ -146,6 +147,7 @@ class Session:
         )
         self.loops = loops = LoopSetup(
             setting,
+            bridge,
             self.steps,
             self.prepared,
             self.reporter,
@@ -160,7 +162,7 @@ class Session:
         self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
-        self._begun = self._has_main_duties = False
+        self._begun = False
         self._warned: set[str] = set()
         self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: Start | None = None
@@ -323,17 +325,12 @@ class Session:
         return self.setting.place == 0 and self.setting.local_rank == 0
 
     def note_is_main_read(self) -> None:
-        """Report that the code after training may need the main worker, because the script has read ``run.is_main``.
+        """Report that the script may need the main worker, because the caller's caller has read ``run.is_main``.
 
-        At startup, :meth:`begin` can only guess from the source code whether the script will read that attribute.
+        At startup, orch can only guess from the source code whether the script will read that attribute.
         """
-        if (
-            self.uses_own_api
-            and not self._has_main_duties
-            and not torch.compiler.is_compiling()
-            and self.pid == os.getpid()
-        ):
-            self.set_main_duties(MainDuties.END)
+        if self.uses_own_api and not torch.compiler.is_compiling() and self.pid == os.getpid():
+            self.loops.context.main_code.note_read(sys._getframe(2))
 
     def prepare(self, *objects: Any) -> None:
         self._check_before_loops("run.prepare()")
@@ -375,6 +372,7 @@ class Session:
         if self.steps.repeats:
             return
         step = self.step if self.reporter.has_announced or self.steps.applied is not None else -1
+        self.outputs.restore_folder(path)
         try:
             with self.outputs.for_job():
                 self._saver.save(path, obj, step)
@@ -397,8 +395,7 @@ class Session:
 
         For example, the script might save its final model only in that worker. Call this before training begins.
         """
-        self._has_main_duties = True
-        self._bridge.tell(main_duties=duties)
+        self.loops.context.main_code.declare(duties)
 
     def report_current_activity(self, activity: str, *, in_trial: bool = False) -> None:
         """Show `activity` in the job's status as what this worker is doing, until the next step begins.
@@ -462,8 +459,8 @@ class Session:
     def settle(self) -> None:
         """Finish this worker's work after its script has ended without an error.
 
-        Run the callbacks in `at_script_end`, unless a stop has ended the script. Then wait until training has ended, and until no other worker needs to
-        read state from this one.
+        Run the callbacks in `at_script_end`, unless a stop has ended the script. Then wait until training has ended,
+        and until no other worker needs to read state from this one.
         """
         for callback in () if self.loops.position.is_stopped else self.at_script_end:
             callback()

@@ -87,6 +87,8 @@ class LoopHistory:
     stream: Progress | None = None  # the progress of the newest loop over a stream
     guard: GuardRecord = field(default_factory=GuardRecord)
     accumulates: bool = False  # the members have gradients that no snapshot has; see `loops/accumulation.py`
+    # The run and the point at which code of the main worker was last due; see `loops/main_code.py`.
+    main_due: tuple[int, int, int, int] | None = None
 
     @classmethod
     def first(cls, shards: int) -> "LoopHistory":

@@ -138,6 +138,8 @@ class Snapshot:
             header["agreed_at"] = self.agreed_at
         if history.accumulates:
             header["accumulates"] = True
+        if history.main_due is not None:
+            header["main_due"] = [*map(int, history.main_due)]
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
 
     @classmethod
@@ -166,6 +168,7 @@ class Snapshot:
                 msgspec.convert(raw.get("stream"), Progress | None),
                 guard=msgspec.convert(raw.get("guard", {}), GuardRecord),
                 accumulates=bool(raw.get("accumulates")),
+                main_due=msgspec.convert(raw.get("main_due"), tuple[int, int, int, int] | None),
             )
             return cls(
                 step,

@@ -153,6 +153,11 @@ class StepDriver:
         return self._state.resumed_at
 
     @property
+    def has_restored(self) -> bool:
+        """Whether this worker has begun from a checkpoint or from the first step, and not beside other members."""
+        return bool(self._state.resumed_at) or not self._state.global_step
+
+    @property
     def applied(self) -> Step | None:
         """The number of the last completed step, where evaluations and all-gathers count as steps too.
 

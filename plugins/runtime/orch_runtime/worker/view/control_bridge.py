@@ -31,7 +31,7 @@ from orch_core.contracts.rollback import Comparisons
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local.resource_limits import spare_bytes
-from orch_runtime.messages.status import BlockStatus
+from orch_runtime.messages.status import BlockStatus, MissedWork
 from orch_runtime.messages.step_profile import StepProfile
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.sharding.shard_assignment import Position
@@ -121,6 +121,7 @@ class ScriptStatus(Struct, frozen=True):
     profile: StepProfile | None = None
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     main_duties: MainDuties = MainDuties.NONE
+    missed_work: MissedWork | None = None
     decisions: Mapping[str, str] = field(default_factory=dict)  # the decisions that this worker knows or proposes
     writes_frozen: bool = False  # as a joiner, its script has changed a frozen weight of which it had no copy
 
@@ -188,7 +189,8 @@ class ControlBridge:
         self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
-        self.has_leavers = False  # see `Instructions`
+        self.has_leavers = False  # this and `fails_at_end`: see `Instructions`
+        self.fails_at_end = False
         self.decided: Mapping[str, str] = {}  # the decisions in the newest cluster state
         self._stepper = Stepper(shards, work=StepProgress(balances_by_speed=balances_by_speed))
         self._reshardings = reshardings  # the reshardings that `--shards` plans
@@ -535,6 +537,7 @@ class ControlBridge:
             instructions.is_preempted,
         )
         self.has_leavers = instructions.has_leavers
+        self.fails_at_end = instructions.fails_at_end
         if instructions.writes_frozen:
             self.own_tensors.must_copy.set()
         if instructions.failure is not None:

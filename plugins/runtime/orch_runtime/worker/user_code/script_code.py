@@ -3,11 +3,10 @@
 import functools
 import os
 import sys
-from types import (
-    FrameType,
-)
+from types import FrameType
 
-from orch_runtime.api.training import calling_frames, is_installed_file
+from orch_runtime.local.own_code import is_installed_file
+from orch_runtime.worker.internals.frame_variables import callers
 
 FRAMEWORKS = {"accelerate", "datasets", "evaluate_modules", "lightning", "pytorch_lightning", "torch", "transformers"}
 
@@ -17,7 +16,7 @@ _training_packages: set[str] = set()  # installed packages that count as the scr
 def script_frames(frame: FrameType | None) -> list[FrameType]:
     """Return the frames of the script's own code, from `frame` outwards."""
     main = vars(sys.modules["__main__"])  # the worker's entry module has had that name, too
-    named = ((caller, caller.f_globals.get("__name__", "")) for caller in calling_frames(frame))
+    named = ((caller, caller.f_globals.get("__name__", "")) for caller in callers(frame))
     return [
         caller for caller, name in named if (caller.f_globals is main if name == "__main__" else is_own_module(name))
     ]

@@ -3,13 +3,13 @@
 An example is ``if accelerator.is_main_process: save()``. Checks that guard only console output are ignored. Code that
 has already finished when training begins is ignored too.
 
-The search only selects the statements to watch. If the main process dies, its replacement reruns a statement only if
-some worker saw the script reach it. The rerun evaluates the statement's condition as usual. If a statement cannot be
-watched, training still pauses until the replacement is ready, but orch can only warn about the statement.
+The search only selects the statements to watch, and makes training pause while the job has no main worker. What a new
+main worker runs again depends on the statements that some worker has seen the script reach.
 """
 
 import ast
 import builtins
+import functools
 import linecache
 import re
 import sys
@@ -18,8 +18,8 @@ from dataclasses import dataclass, replace
 from types import CodeType, FrameType
 from typing import Any
 
-from orch_adapters.script_code import is_own_module, script_frames
-from orch_adapters.variable_liveness import parsed, scope_of
+from orch_runtime.worker.user_code.script_code import is_own_module, script_frames
+from orch_runtime.worker.user_code.syntax_trees import parsed, scope_of
 
 #: Attributes whose use the adapters observe.
 WATCHED = frozenset(
@@ -68,6 +68,7 @@ class Site:
         is_traced: Whether it is an `if` that checks the script's own variable or helper. Only line tracing can notice
             when such a check runs.
         identity: The names of the variables from which such an `if` gets the process's rank.
+        asked: The attributes, variables and functions through which the check learns of the main process.
     """
 
     file: str
@@ -81,22 +82,23 @@ class Site:
     follows_training: bool = False
     is_traced: bool = False
     identity: frozenset[str] = frozenset()
+    asked: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
         return f"{self.name}:{self.lines.start}"
 
 
-def find(frame: FrameType | None, methods: Iterable[CodeType] = ()) -> list[Site]:
+def find_sites(frame: FrameType | None, methods: Iterable[CodeType] = (), tests: Set[str] = frozenset()) -> list[Site]:
     """Find the checks such as ``if is_main_process:`` that the script may still reach during or after training.
 
     `frame` is the stack frame in which training begins. `methods` are the code objects of library methods to search in
-    addition to the script's files.
+    addition to the script's files. `tests` are further names that are true only in the main process.
     """
     running = {scope_of(caller.f_code): caller.f_lineno for caller in script_frames(frame)}
     files = own_files()
     sites = list[Site]()
     words = WATCHED | UNWATCHED | RANKS | SAVERS
-    helpers = {name for tree in _trees(files, words).values() for name in _helpers(tree)}
+    helpers = {name for tree in _trees(files, words).values() for name in _helpers(tree)} | tests
     for file, tree in _trees(files, words | helpers).items():
         sites += _sites_in(tree, file, files[file].count("."), running, helpers)
     for code in methods:
@@ -146,7 +148,7 @@ def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int], 
             in_loop or is_hook,
             owner,
         )
-        site = replace(site, follows_training=line is not None and not in_loop)
+        site = replace(site, follows_training=line is not None and not in_loop, asked=frozenset(asked))
         if owner and isinstance(node, ast.FunctionDef) and node.args.args:
             site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
         elif isinstance(node, ast.If) and not asked & WATCHED - aliases - helpers:
@@ -247,6 +249,14 @@ def name_of(node: ast.AST) -> str:
         case ast.Name(name) | ast.Attribute(_, name) | ast.Constant(str(name)):
             return name
     return ""
+
+
+@functools.cache
+def only_prints(file: str, line: int) -> bool:
+    """Return whether a line of the source `file` begins a statement that only writes to the console."""
+    nodes = (node for node, _ in statements(parsed(file) or ast.Pass()))
+    owners = [node for node in nodes if any(line in lines_of(part) for part in header(node))]
+    return bool(owners) and all(map(is_output, owners))
 
 
 def is_output(node: ast.stmt) -> bool:

@@ -1,0 +1,182 @@
+"""The guarantee that code which only the main worker, `w0`, runs in a script's own loop is never skipped.
+
+Three rules give it:
+
+1. If the script has such code, such as ``if run.is_main: save()``, the other workers pause while the job has no main
+   worker. A script that only prints there needs none, and trains on.
+2. The main worker records each point of the loop that it has passed. Every worker records the last point at which such
+   code was *due*, because the script read ``run.is_main`` there. That record is part of the training state.
+3. A new main worker compares the two. If its predecessor has died before the end of due code, the workers have trained
+   past the state that this code needs. So the job returns to a checkpoint from before it, and the repeated steps give
+   the same weights (`protocol/leader/missed_work.py`).
+
+The search of the source only causes pauses and repetitions. Where it finds a test that orch cannot observe at run time,
+such as one of a copy of ``run.is_main``, the code after every point counts as due.
+"""
+
+import linecache
+import re
+import sys
+from types import FrameType
+
+from orch_core.contracts.cluster_state import MainDuties
+from orch_core.contracts.ids import GlobalStep, slot_and_incarnation
+from orch_runtime.messages.status import MissedWork
+from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.outputs.loop_points import Place, Point
+from orch_runtime.worker.outputs.main_progress import MainProgress, Reached
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
+from orch_runtime.worker.process.settings import WorkerSettings
+from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.worker.user_code.main_sites import find_sites, only_prints, own_files
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+ATTRIBUTE = "is_main"
+COPY = re.compile(rf"(?<!\.)\b{ATTRIBUTE}\b|\.{ATTRIBUTE}\s*=(?!=)")  # a variable or another attribute of that name
+
+
+class MainCode:
+    """The part of a worker that follows the script through the points of its loop, and applies those rules.
+
+    A framework's adapter has rules of its own, so under a framework this only reports the points to `outputs`.
+    """
+
+    def __init__(
+        self,
+        setting: WorkerSettings,
+        bridge: ControlBridge,
+        steps: StepDriver,
+        position: LoopPosition,
+        outputs: ScriptOutputs,
+    ) -> None:
+        self._setting = setting
+        self._bridge = bridge
+        self._steps = steps
+        self._position = position
+        self._outputs = outputs
+        self._run = int(setting.started_at * 1000)
+        self._duties = MainDuties.NONE
+        self._was_read = False  # the script has read `run.is_main`
+        self._is_always_due = False
+        self._is_due = False  # since `_point`
+        self._point = Point(0, 0, Place.EPOCH)
+        self._is_on_its_way = True
+
+    @property
+    def _applies(self) -> bool:
+        return self._position.is_own_loop and not self._setting.alone
+
+    def declare(self, duties: MainDuties) -> None:
+        """Tell the job which parts of the script must not run without a main worker. Duties only ever grow."""
+        if duties > self._duties:
+            self._duties = duties
+            self._bridge.tell(main_duties=duties)
+
+    def search_script(self) -> None:
+        """Look for code that only the main worker runs. Call this when the script enters its loop over epochs."""
+        if not self._applies:
+            return
+        sites = find_sites(sys._getframe(), tests={ATTRIBUTE})
+        in_training = [site for site in sites if not site.follows_training]
+        if in_training:
+            has_copy = any(COPY.search("".join(linecache.getlines(file))) for file in own_files())
+            self._is_always_due = has_copy or any(ATTRIBUTE not in site.asked for site in in_training)
+            self.declare(MainDuties.TRAINING)
+        elif sites:
+            self.declare(MainDuties.END)
+
+    def note_read(self, frame: FrameType) -> None:
+        """Record that the script has read ``run.is_main`` in `frame`."""
+        self._was_read = True
+        self.declare(MainDuties.END)
+        is_training = self._applies and self._position.in_epochs
+        if is_training and not self._is_due and not only_prints(frame.f_code.co_filename, frame.f_lineno):
+            self._is_due = True
+            self._outputs.expect_main_code()
+            self.declare(MainDuties.TRAINING)
+
+    # ---------------------------------------------------------------- the points of the loop
+
+    def reach(self, place: Place) -> None:
+        """Record that the script has completed its code before `place`. Call :meth:`arrive` before it continues."""
+        left = self._point
+        follows_epoch = place is Place.END and not self._is_on_its_way  # by then the position is at the next epoch
+        epoch = left.epoch if follows_epoch else self._position.epoch
+        self._point = Point(self._steps.global_step, epoch, place)
+        # A worker that joins at the epoch's first batch runs the top of the epoch itself. So that code counts as a part
+        # of the first step.
+        is_first_batch = left.place is Place.EPOCH and place is Place.BATCH
+        if not is_first_batch:
+            if (self._is_due or self._is_always_due) and not self._is_on_its_way:
+                self._steps.history.main_due = (self._run, *left)
+            self._is_due = False
+        self._outputs.reach(self._point, is_announced=self._is_due or self._is_always_due)
+        if not self._is_on_its_way and (progress := self._outputs.main_progress) is not None:
+            progress.reach(self._point)
+        if self._applies and self._duties is not MainDuties.TRAINING and self._has_unannounced_writes():
+            self.declare(MainDuties.TRAINING)
+
+    def arrive(self) -> None:
+        """End this worker's set-up if the job continues at the script's present point, and make up for missed code."""
+        if not self._is_on_its_way:
+            return
+        self._point = self._point._replace(step=self._steps.global_step)
+        self._outputs.arrive(self._point)
+        lacks_state = self._outputs.is_fast_forwarding() or self._steps.applied is None
+        if lacks_state and self._point.place is not Place.END:
+            return
+        self._is_on_its_way = False
+        if (progress := self._outputs.main_progress) is not None:
+            if self._applies:
+                self._make_up(progress)
+            progress.reach(self._point)
+
+    def _has_unannounced_writes(self) -> bool:
+        """Return whether the main worker alone has just written files, in code where no test for it was noticed."""
+        return self._outputs.has_new_unannounced_writes() and bool(self._unannounced_files())
+
+    def _unannounced_files(self) -> str:
+        has_others = self._setting.spec.workers > 1 or self._steps.members > 1
+        return self._outputs.unannounced_files() if self._was_read and has_others else ""
+
+    # ---------------------------------------------------------------- on a new main worker
+
+    def _make_up(self, progress: MainProgress) -> None:
+        """Let the job return to a checkpoint, if no main worker has completed some code before the present point.
+
+        This process then ends. The call returns if the job cannot go back, or is being stopped.
+        """
+        reached = self._incomplete_from(progress)
+        if reached is None or not self._setting.spec.main_timeout_s:
+            if reached is not None or self._behind(progress) is not None:
+                self._outputs.report_main_gap(unwatched=reached is None)
+            return
+        point = reached.point
+        # A checkpoint of the same step may follow the code after a loop over batches.
+        latest = point.step - (point.place == Place.AFTER_BATCHES)
+        files = self._outputs.main_only_files(unwatched=False)
+        work = MissedWork(GlobalStep(point.step), latest, files, reached.obstacle_step, reached.obstacle)
+        self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint")
+        self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
+        self._bridge.tell_now(missed_work=None, activity="")
+        progress.is_frozen = self._bridge.news.is_stopped
+
+    def _incomplete_from(self, progress: MainProgress) -> Reached | None:
+        """Return the last record of the main worker that has left due code incomplete, or None if there is none."""
+        here = self._point
+        if (due := self._steps.history.main_due) is not None and Point(*due[1:]) < here:
+            reached = progress.of_run(due[0])
+            if reached is None and due[0] == self._run and not self._steps.resumed_at:
+                # A predecessor on a host with another folder has at least begun the last step.
+                has_predecessor = slot_and_incarnation(self._setting.worker)[1] > 1
+                reached = Reached(Point(max(0, here.step - 1) if has_predecessor else 0, 0, Place.EPOCH))
+            if reached is not None and reached.point <= Point(*due[1:]):
+                return reached
+        reached = self._behind(progress)
+        return reached if reached is not None and self._unannounced_files() else None
+
+    def _behind(self, progress: MainProgress) -> Reached | None:
+        """Return the last record of this run's previous main worker, if training has gone on without it."""
+        reached = progress.of_run(self._run)
+        is_behind = reached is not None and reached.point < self._point and reached.point.place != Place.END
+        return reached if is_behind else None

@@ -1,0 +1,158 @@
+"""Real jobs of orch's own API whose main worker is killed: what only it saves and logs happens exactly once."""
+
+import re
+import textwrap
+
+import pytest
+import torch
+
+from orch_testing.live import LiveJob
+from tests.support.tiers import thorough_except
+
+pytestmark = pytest.mark.live
+
+EPOCHS = 3
+STEPS = 4  # in an epoch
+SCRIPT = """
+import glob, logging, os, signal, time
+import torch
+import orch_core as orch
+
+def die(step):
+    if os.environ["ORCH_WORKER"] == "w0.1" and run.step == step and not os.path.exists("died"):
+        open("died", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def await_checkpoint():
+    while run.step == 8 and not glob.glob("home/live/checkpoints/*/manifest.json"):
+        time.sleep(0.01)
+
+def row(text):
+    with open("rows", "a") as file:
+        print(text, file=file)
+
+run = orch.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+data = torch.arange(16.0)[:, None] / 16
+{setup}
+for epoch in run.epochs(3):
+{before_epoch}
+    for x in run.loader(data, batch_size=4):
+{before_step}
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+{after_step}
+{after_epoch}
+"""
+INDENTS = {"setup": 0, "before_epoch": 4, "before_step": 8, "after_step": 8, "after_epoch": 4}
+SAVE = "if run.is_main:\n    row(epoch)\n    {}\n    torch.save(run.step, f'{{epoch}}.pt')"
+EPOCH_ROWS = [str(epoch) for epoch in range(EPOCHS)]
+STEP_ROWS = [str(step) for step in range(EPOCHS * STEPS)]
+
+
+def start(folder, *options, **parts):
+    script = folder / "train.py"
+    script.write_text(
+        SCRIPT.format(**{name: textwrap.indent(parts.get(name, ""), width * " ") for name, width in INDENTS.items()})
+    )
+    return LiveJob(folder, script, workers=2, shards=2, options=["--coordinators", "1", *options])
+
+
+def run_job(folder, *options, **parts):
+    with start(folder, *options, **parts) as job:
+        ended = job.finish()
+    assert (folder / "died").exists(), ended.output
+    return ended
+
+
+def rows(folder):
+    return (folder / "rows").read_text().split()
+
+
+def saved_steps(folder):
+    return [torch.load(folder / f"{epoch}.pt") for epoch in range(EPOCHS)]
+
+
+@pytest.mark.always
+def test_a_kill_outside_of_the_main_workers_code_costs_a_pause_and_no_step(tmp_path):
+    parts = {"before_epoch": "if run.is_main: row(f'top{epoch}')", "after_epoch": SAVE.format("pass")}
+    ended = run_job(tmp_path, after_step="die(6)", **parts)
+    assert (ended.code, ended.summary["lost_steps"], ended.summary["warnings"]) == (0, 0, []), ended.output
+    assert "training waits for a new w0" in ended.output
+    assert rows(tmp_path) == ["top0", "0", "top1", "1", "top2", "2"]
+    assert saved_steps(tmp_path) == [4, 8, 12]
+
+
+RETURNS = {
+    "to a checkpoint": ("await_checkpoint(); die(8)", ["--checkpoint-every", "3"]),
+    "to the first step": ("die(4)", []),
+    "in the last epoch": ("await_checkpoint(); die(12)", ["--checkpoint-every", "3"]),
+    "without checkpoints": ("die(8)", ["--checkpoint", "off"]),
+}
+
+
+@pytest.mark.always
+@pytest.mark.parametrize("case", thorough_except(RETURNS, in_ci=["to a checkpoint"]))
+def test_a_kill_in_the_main_workers_code_repeats_the_steps_before_it(tmp_path, case):
+    kill, options = RETURNS[case]
+    ended = run_job(tmp_path, *options, after_epoch=SAVE.format(kill))
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    assert (rows(tmp_path), saved_steps(tmp_path)) == (EPOCH_ROWS, [4, 8, 12])
+    assert re.search(r"repeated +\d+ steps?, because the main worker was lost in code", ended.output), ended.output
+
+
+HIDDEN_LOGGER = """
+logger = logging.getLogger("rows")
+logger.addHandler(logging.FileHandler("rows"))
+logger.setLevel([logging.ERROR, logging.INFO][run.is_main])
+"""
+LOGS = {
+    "a copy of the test": {
+        "setup": "log = open('rows', 'w') if run.is_main else None",
+        "after_step": "die(6)\nif log: print(run.step, file=log)",
+    },
+    "before the backward pass": {"before_step": "die(6)", "after_step": "if run.is_main: row(run.step)"},
+    "a logger with a level": {"setup": HIDDEN_LOGGER, "after_step": "die(6)\nlogger.info(run.step)"},
+    "the variable RANK": {"after_step": "die(6)\nif os.environ['RANK'] == '0': row(run.step)"},
+    "run.once": {"after_step": "run.once(lambda: [row(run.step), die(6)] and None)"},
+}
+
+
+@pytest.mark.parametrize("case", thorough_except(LOGS, in_ci=["a copy of the test", "run.once"]))
+def test_a_log_has_one_row_for_each_step(tmp_path, case):
+    ended = run_job(tmp_path, **LOGS[case])
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    assert rows(tmp_path) == STEP_ROWS, ended.output
+
+
+def test_a_script_that_only_prints_on_the_main_worker_does_not_wait_for_one(tmp_path):
+    after_epoch = "run.save(f'{epoch}.pt', run.step)\nif run.is_main: print(f'epoch {epoch}')"
+    ended = run_job(tmp_path, after_step="die(4)", after_epoch=after_epoch)
+    assert (ended.code, ended.summary["lost_steps"], ended.summary["warnings"]) == (0, 0, []), ended.output
+    assert "training waits for a new w0" not in ended.output
+    assert saved_steps(tmp_path) == [4, 8, 12]
+
+
+def test_a_job_finishes_and_then_fails_if_the_interrupted_code_is_unsafe_to_repeat(tmp_path):
+    rotation = "if epoch == 1: os.rename('last.pt', 'before.pt')\n    die(8)\n    torch.save(run.step, 'last.pt')"
+    ended = run_job(tmp_path, after_epoch=f"if run.is_main:\n    {rotation}")
+    assert (ended.code, ended.summary["steps"]) == (1, EPOCHS * STEPS), ended.output
+    assert "it had already moved last.pt to before.pt" in ended.summary["failure"]["message"]
+    assert torch.load(tmp_path / "before.pt") == 4
+
+
+def test_the_resume_of_a_job_that_was_stopped_without_its_main_worker_makes_up_for_the_missed_code(tmp_path):
+    parts = {
+        "setup": "if os.environ['ORCH_WORKER'] == 'w0.2': signal.pause()",
+        "after_epoch": SAVE.format("await_checkpoint(); die(8)"),
+    }
+    with start(tmp_path, "--checkpoint-every", "3", **parts) as job:
+        job.until("the pause", lambda: "training waits for a new w0" in job.output() or None)
+        job.orch("stop")
+        assert job.finish().summary["status"] == "stopped"
+    assert not (tmp_path / "1.pt").exists()
+    ended = run_job(tmp_path, "--resume", **parts | {"setup": ""})
+    assert (ended.code, rows(tmp_path), saved_steps(tmp_path)) == (0, EPOCH_ROWS, [4, 8, 12]), ended.output
