@@ -28,7 +28,6 @@ FORWARDED = {
 }
 #: The keys of FORWARDED that are functions or classes. All other keys are modules.
 ATTRIBUTES = ("orch_core.init", "orch_core.Run", "orch_core.mixed", "orch_core.shuffled")
-LEGACY = "orch_runtime.legacy.modules"  # finds the former internal modules that released plugins import
 
 
 def name(attribute: str) -> Any:
@@ -49,7 +48,7 @@ class _Finder:
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if fullname in FORWARDED and fullname not in ATTRIBUTES:
             return ModuleSpec(fullname, self)  # type: ignore[arg-type]  # Loader is slow to import
-        return _import(LEGACY).find_spec(fullname) if fullname.startswith("orch_core.") else None
+        return None
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Return None, so that Python creates an empty module, which :meth:`exec_module` replaces with the real one."""

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     import click
 
 LOCAL = "local"  # the checkpoint plugin for paths
+SAME_HOOKS_SINCE = "0.1.5"  # a plugin for this release finds the public hooks and contracts unchanged
 FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kind implements
     "consensus": "orch_make_consensus",
     "sync": "orch_make_sync",
@@ -215,8 +216,7 @@ class Plugins:
 
     def choose_telemetry(self, dashboard: str) -> str:
         """Return the name of the telemetry plugin that a dashboard needs, or "". Raises PluginError."""
-        default = "otlp" if ("dashboard", dashboard) in EXTRAS else ""  # older releases of the plugin lack the hook
-        return str(self._call("dashboard", dashboard, "orch_choose_telemetry") or default)
+        return str(self._call("dashboard", dashboard, "orch_choose_telemetry") or "")
 
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
@@ -317,10 +317,12 @@ class Plugins:
             needed = Requirement(line)
             if canonicalize_name(needed.name) != CORE or (needed.marker and not needed.marker.evaluate({"extra": ""})):
                 continue
-            if not needed.specifier.contains(self._core_version, prereleases=True):
+            # orch's own plugins also use its internals, which change with every release.
+            accepted = [self._core_version] if _is_own(plugin) else [self._core_version, SAME_HOOKS_SINCE]
+            if not any(needed.specifier.contains(version, prereleases=True) for version in accepted):
                 raise PluginError(
                     f"{plugin} needs {CORE} {needed.specifier}, but this is {self._core_version}:"
-                    f" install versions of {plugin.dist} and {CORE} that fit together"
+                    f" install versions of {plugin.dist} and {CORE} that fit together{_upgrade_advice(plugin)}"
                 )
 
     def _register(self, plugin: Available, module: ModuleType) -> None:
@@ -485,11 +487,15 @@ def _import(plugin: Available, entry: EntryPoint) -> ModuleType:
 
 def _upgrade_advice(plugin: Available) -> str:
     """Return advice to reinstall one of orch's own plugins if its version differs from the core's, or else ""."""
-    extra = EXTRAS.get((plugin.kind, plugin.name), "")
-    is_own = extra and plugin.dist.startswith("orch-") and extra in plugin.dist
-    if not is_own or plugin.version.partition("+")[0] == __version__:
+    if not _is_own(plugin) or plugin.version.partition("+")[0] == __version__:
         return ""
-    return f"; for the plugin that belongs to {CORE} {__version__}, run {install_command(extra)}"
+    command = install_command(EXTRAS[plugin.kind, plugin.name])
+    return f"; for the plugin that belongs to {CORE} {__version__}, run {command}"
+
+
+def _is_own(plugin: Available) -> bool:
+    extra = EXTRAS.get((plugin.kind, plugin.name), "")
+    return bool(extra) and plugin.dist.startswith("orch-") and extra in plugin.dist
 
 
 def missing(kind: str, name: str) -> str:

@@ -1,14 +1,12 @@
 """Names that have moved to other distributions stay importable from `orch_core`."""
 
 import importlib
-import pkgutil
 import sys
 
 import pytest
 
 import orch_core
 from orch_core.forwarding import ATTRIBUTES, FORWARDED
-from orch_runtime.legacy import modules as legacy
 
 MODULES = [name for name in FORWARDED if name not in ATTRIBUTES]
 
@@ -22,11 +20,6 @@ def test_a_moved_module_is_the_same_object_under_its_old_and_new_name(name):
 def test_a_name_moved_out_of_the_core_is_the_same_object_at_its_old_and_new_location(name):
     attribute = name.removeprefix("orch_core.")
     assert getattr(orch_core, attribute) is getattr(importlib.import_module(FORWARDED[name]), attribute)
-
-
-@pytest.mark.parametrize("name", [*legacy.MODULES, *legacy.NAMES])
-def test_modules_and_names_of_earlier_releases_can_still_be_imported(name):
-    assert pkgutil.resolve_name(f"orch_core.{name}" if ":" in name else f"orch_core.{name}:__file__")
 
 
 def test_unknown_attributes_and_modules_of_the_core_raise_the_usual_errors():

@@ -205,6 +205,16 @@ def test_a_plugin_that_supports_this_version_of_the_core_is_loaded(install: Inst
     assert scan(site, "0.1.3.dev1").make_sync("fit", {}) == ("plain", {})
 
 
+def test_after_an_upgrade_other_peoples_plugins_load_and_orchs_own_old_ones_name_their_upgrade(install, site):
+    needs = ("orch-core>=0.1.5,<0.2",)
+    install("orch-sync-theirs", "t_theirs_before", PLAIN, name="theirs", requires=needs)
+    install("orch-sync-topk", "t_ours_before", PLAIN, name="topk", requires=needs)
+    plugins = scan(site, "0.2.0")
+    assert plugins.make_sync("theirs", {}) == ("plain", {})
+    with pytest.raises(PluginError, match=r"but this is 0\.2\.0.*run pip install .*\[topk\]"):
+        plugins.load("sync", "topk")
+
+
 def test_a_misspelt_hook_is_an_error_that_suggests_the_right_one(install: Install, site: Path) -> None:
     install("orch-sync-typo", "t_typo", PLAIN.replace("orch_make_sync", "orch_make_synch"), name="typo")
     with pytest.raises(PluginError, match=r"orch-sync-typo.*orch_make_synch.*did you mean orch_make_sync\?"):

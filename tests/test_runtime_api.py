@@ -44,11 +44,3 @@ def test_the_runtime_api_exports_no_whole_module():
 )
 def test_the_source_check_detects_every_way_to_export_a_whole_module(source):
     assert len(exported_modules(source)) == 1
-
-
-def test_the_modules_that_earlier_plugins_import_still_exist():
-    from orch_runtime.api.jobs import job_outcome
-    from orch_runtime.earlier_exports import MODULES
-
-    assert job_outcome.read
-    assert [name for name in MODULES if not is_module(f"orch_runtime.{name}")] == []

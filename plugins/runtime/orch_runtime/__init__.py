@@ -1,5 +1,1 @@
 """The runtime of orch: its workers, agents and coordinators, the communication between them, and its commands."""
-
-from orch_runtime import legacy
-
-legacy.connect_probe()

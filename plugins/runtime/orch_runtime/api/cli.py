@@ -1,6 +1,5 @@
 """The options, checks and startup code that commands such as `orch torchrun` share with `orch run`."""
 
-from orch_runtime import earlier_exports
 from orch_runtime.cli.commands.run import execute as execute_run
 from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.job_variables import exported, with_variables
@@ -20,5 +19,3 @@ from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.slurm_options import check_requeue
 from orch_runtime.frontend.options.wrapped_commands import unwrap
 from orch_runtime.frontend.output.progress_line import ProgressLine
-
-earlier_exports.offer(globals())

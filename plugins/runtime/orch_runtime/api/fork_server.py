@@ -3,8 +3,5 @@
 Importing this module loads torch.
 """
 
-from orch_runtime import earlier_exports
 from orch_runtime.worker.fork_server.forking import end_blas_threads
 from orch_runtime.worker.fork_server.forking import serve as serve_forks
-
-earlier_exports.offer(globals())

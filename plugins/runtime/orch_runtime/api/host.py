@@ -1,6 +1,5 @@
 """The code shared by all of a job's processes on one host. This module imports only the standard library."""
 
-from orch_runtime import earlier_exports
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.known_secrets import current as current_secrets
 from orch_runtime.local.proc import CPU_TIMES as STAT_CPU_TIMES
@@ -30,5 +29,3 @@ from orch_runtime.local.syscalls import checked as checked_syscall
 from orch_runtime.local.syscalls import pidfd_open, pidfd_send_signal
 from orch_runtime.local.telemetry_ring import share_with_agent
 from orch_runtime.local.temporary_places import may_vanish
-
-earlier_exports.offer(globals())

@@ -1,6 +1,5 @@
 """The functions with which plugins find and read job folders and checkpoints, as `orch status` does."""
 
-from orch_runtime import earlier_exports
 from orch_runtime.agent.folder import (
     LOGS,
     is_living,
@@ -32,5 +31,3 @@ from orch_runtime.history.wording import title as incident_title
 from orch_runtime.local.code_versions import history as code_history
 from orch_runtime.local.code_versions import variables as code_variables
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
-
-earlier_exports.offer(globals())

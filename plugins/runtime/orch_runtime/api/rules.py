@@ -1,7 +1,6 @@
 """The functions from which a plugin, such as `orch torchrun`, builds the leader's decisions. None performs I/O."""
 
 from orch_core.contracts.host_messages import HostFailure
-from orch_runtime import earlier_exports
 from orch_runtime.messages.status import ProcessState, Progress, WorkerProgress
 from orch_runtime.protocol.agent.worker_restarts import (
     FIRST_DELAY_S,
@@ -25,5 +24,3 @@ from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.next_cluster_state import command as apply_command
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.protocol.leader.slot_assignment import LOST_S, heard_agents
-
-earlier_exports.offer(globals())

@@ -369,5 +369,5 @@ TEMPLATE = Template(
         'orch run --consensus NAME --consensus-opt "folder=$PWD/consensus" train.py',
     ),
     test=TEST,
-    dependencies=("orch-core>=0.1.5,<0.2",),
+    dependencies=("orch-core>=0.2.0,<0.3",),
 )

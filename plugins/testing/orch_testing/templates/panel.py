@@ -40,5 +40,5 @@ TEMPLATE = Template(
     readme=README,
     modules={"plugin.py": PLUGIN},
     commands=("orch run --dashboard train.py",),
-    dependencies=("numpy", "orch-core>=0.1.5,<0.2", "orch-dashboard-panel"),
+    dependencies=("numpy", "orch-core>=0.2.0,<0.3", "orch-dashboard-panel"),
 )

@@ -100,5 +100,5 @@ TEMPLATE = Template(
     modules={"strategy.py": STRATEGY, "plugin.py": PLUGIN},
     commands=("orch plugins check sync:NAME", "orch run --sync NAME train.py"),
     test=TEST,
-    dependencies=("orch-core>=0.1.5,<0.2", "torch>=2.4"),
+    dependencies=("orch-core>=0.2.0,<0.3", "torch>=2.4"),
 )

@@ -159,5 +159,5 @@ TEMPLATE = Template(
     modules={"exporter.py": EXPORTER, "plugin.py": PLUGIN},
     commands=("orch run --telemetry NAME --telemetry-opt folder=measurements train.py",),
     test=TEST,
-    dependencies=("opentelemetry-sdk>=1.39,<2", "orch-core>=0.1.5,<0.2"),
+    dependencies=("opentelemetry-sdk>=1.39,<2", "orch-core>=0.2.0,<0.3"),
 )

@@ -36,7 +36,7 @@ class Template:
     modules: Mapping[str, str]  # by file name; the first is the one to edit
     commands: tuple[str, ...]  # to try the installed plugin
     test: str = ""
-    dependencies: tuple[str, ...] = ("orch-core>=0.1.5,<0.2",)
+    dependencies: tuple[str, ...] = ("orch-core>=0.2.0,<0.3",)
 
     def files(self, name: str, class_name: str) -> dict[str, str]:
         """Return the text of each file of the package, by its path."""
