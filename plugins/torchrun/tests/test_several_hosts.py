@@ -156,10 +156,8 @@ def test_on_slurm_a_lost_host_is_replaced_and_the_dashboard_shows_the_steps(tmp_
             job.run("scancel", "--full", "--signal=KILL", lost.removeprefix("slurm-"))
             first, second = (row["host"] for row in job.wait_for_steps(2, before["view"]["number"])["workers"])
             assert (first, second == lost) == (kept, False)
-            page = re.search(r"dashboard: (http://[^/\s]+)", job.output())[1]
-            fetch = (
-                f"import urllib.request as u; print(u.build_opener(u.ProxyHandler({{}})).open('{page}/metrics').read())"
-            )
+            url = re.search(r"dashboard: (http\S+)", job.output())[1].replace("?", "metrics?")
+            fetch = f"import urllib.request as u; print(u.build_opener(u.ProxyHandler({{}})).open('{url}').read())"
             job.until(lambda: "orch_step_duration_seconds_count" in job.run(sys.executable, "-c", fetch))
             (tmp_path / "end").touch()
             assert job.end() == 0, job.output()

@@ -51,8 +51,9 @@ def events(folder, kind):
 
 
 def ask(job, path):
-    page = re.search(r"dashboard: (http://[^/\s]+)", job.output())[1]
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{page}/api/v1/{path}") as answer:
+    page, token = re.search(r"dashboard: (http\S+)\?token=(\w+)", job.output()).groups()
+    request = urllib.request.Request(f"{page}api/v1/{path}", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as answer:
         return json.load(answer)
 
 
