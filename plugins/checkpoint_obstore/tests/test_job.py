@@ -13,6 +13,7 @@ from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.live import HANG_S, LiveJob, plain_weights, run_job
 from orch_runtime.checkpoints import manifests, tensor_pool
 from orch_runtime.cli.commands.checkpoint import command
+from orch_runtime.frontend.output import job_outcome
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 SHARDS = 6
@@ -84,6 +85,38 @@ def test_a_frozen_base_is_uploaded_once_and_deleted_with_the_last_run(tmp_path, 
         said("rm", run, "--checkpoint", PLACE)
     assert not list(store.list(""))
     assert "is good" in said("verify", "--checkpoint", str(tmp_path / "copy"))
+
+
+@pytest.mark.thorough
+def test_the_last_lines_name_no_checkpoint_in_the_bucket_that_has_turned_out_to_be_damaged(
+    tmp_path, serve, bucket, use
+):
+    def job_with(*options, **env):
+        options = ["--sync=paramserver", "--coordinators=1", "--checkpoint", PLACE, *options]
+        return LiveJob(tmp_path, SMALL.with_name("sparse_rows.py"), workers=1, shards=2, options=options, env=env)
+
+    def damage(names):
+        for name in names:
+            key = manifests.files(manifests.read(store, name))[0]
+            store.put(key, store.get(key)[:-1])
+
+    use(serve(bucket))
+    store = BucketStore(f"{PLACE}/live")
+    with job_with("--checkpoint-every=2", STEPS="6") as job:
+        assert job.finish().code == 0
+    oldest, *newer = manifests.found(store)
+    damage(newer)
+    with job_with("--resume", WAITS_AT="3") as job:
+        job.wait("the oldest checkpoint", lambda status: status["step"] == 3)
+        job.kill(job.process.pid, signal.SIGKILL)
+        job.process.wait()
+        assert not job.leftovers(5.0)
+    assert job_outcome.read(job.home / "live").checkpoint.name == oldest
+    damage([oldest])
+    with job_with("--resume") as job:
+        ended = job.finish()
+    assert ended.code == 1, ended.output
+    assert "saved: step" not in ended.output
 
 
 @pytest.mark.thorough

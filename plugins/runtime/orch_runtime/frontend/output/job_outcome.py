@@ -21,7 +21,7 @@ from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY, run_folders
 from orch_runtime.checkpoints import local_copies, manifests
 from orch_runtime.frontend.output import final_state, resume_command
-from orch_runtime.frontend.resume import find_checkpoints
+from orch_runtime.frontend.resume import checkpoint_choice, find_checkpoints
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.run import KILLED
 from orch_runtime.history.wording import lasted
@@ -33,6 +33,7 @@ LEFT = "left"  # only this host has left the job
 AGENT = "agent"
 COORDINATOR = "coordinator"
 LAUNCHER = "launcher"
+UNREADABLE = "no worker can read a checkpoint"  # in the leader's message, see `views`
 # Files that a running job writes. The latest modification time among them counts as the job's end.
 TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)
 
@@ -45,6 +46,7 @@ class Saved:
     step: int | None
     earlier: bool = False  # written by an earlier run, and this run did not resume from it
     planned: int | None = None  # total number of steps planned
+    caveat: str = ""  # says that the checkpoint has lost frozen weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,8 @@ class End:
             way = "to continue"
             if self.by_guard:
                 saved += f", in the last good checkpoint {self.checkpoint.name}"
+            if self.checkpoint.caveat:
+                saved += f"; {self.checkpoint.caveat}"
         if self.part and not script_saves:  # another host may have newer checkpoints
             only_joins = self.part == AGENT and not self.short_command
             way = "to continue, once its coordinators run with --resume" if only_joins else "to continue"
@@ -265,17 +269,24 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
     return next((event.text for event in read_events(path) if event.kind == EventKind.FAILED), "")
 
 
-def _reported_checkpoints(path: Path) -> list[str]:
-    """Return the names of the checkpoints in a job's event log, oldest first.
+def _reported_checkpoints(path: Path, spec: JobSpec) -> list[str]:
+    """Return the names of the checkpoints that a run has inherited or has reported in its event log, oldest first.
 
-    Checkpoints that may be corrupt, because the workers' states were later found to differ, are left out.
+    Checkpoints that may be corrupt, because the workers' states were later found to differ, are left out. So are those
+    that the workers have passed over when they began at an earlier step.
     """
-    names: list[str] = []
+    names = [*spec.resume]
+    view_steps = {}
     for event in read_events(path):
         if event.kind == EventKind.CHECKPOINT and event.checkpoint:
             names.append(event.checkpoint)
         elif event.kind == EventKind.DIFFERENCE:
             names = [name for name in names if (manifests.step_of(name) or 0) <= (event.step or 0)]
+        elif event.kind == EventKind.VIEW and not traits_of(spec.mode).script_saves:
+            view_steps[event.view] = event.step or 0
+        elif event.kind == EventKind.FORMED and event.view in view_steps and (event.view == 1 or event.lost_steps):
+            began_at = view_steps[event.view] - (event.lost_steps or 0)
+            names = [name for name in names if (manifests.step_of(name) or 0) <= began_at]
     return names
 
 
@@ -287,22 +298,27 @@ def _saved(
     If `good` is true, the result is also None when that checkpoint is known to have NaN or infinite weights.
 
     Remote storage is not queried, because it can be slow. The checkpoint's name is taken from the job's summary or
-    event log instead. The same is done for scripts that save their own checkpoints, as under `orch torchrun`.
+    event log instead. The same is done for scripts that save their own checkpoints, as under `orch torchrun`. But if
+    no worker could read any checkpoint, only the store shows whether one is left.
     """
+    reported = None
     if traits_of(described.spec.mode).script_saves or scheme_of(described.spec.checkpoint):
         final = str(summary.get("final_checkpoint", "")).rpartition("/")[2]
-        names = [final] if final else _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
-        return Saved(names[0], manifests.step_of(names[0])) if names else None
+        names = [final] if final else _reported_checkpoints(path, described.spec)[-1:]
+        reported = Saved(names[0], manifests.step_of(names[0])) if names else None
+        if not (has_failed and UNREADABLE in _failure(summary, path)):
+            return reported
     try:
         stored = next(
             (location for location in find_checkpoints.of_folder(path) if location.runs.next or location.is_broken),
             None,
         )
+        if stored is None or (resumed := stored.resumed()) is None:
+            return None
+        name = resumed.names[-1]
+        caveat = checkpoint_choice.frozen_loss(stored.store, stored.runs.entries[name])
     except (OrchError, OSError):
-        return None  # the plugin or the disk is unavailable
-    if stored is None or (resumed := stored.resumed()) is None:
-        return None
-    name = resumed.names[-1]
+        return reported  # the plugin, the disk or the bucket is unavailable
     if good and stored.runs.entries[name].spoilt:
         return None
     run = run_id(described.started_at)
@@ -310,4 +326,4 @@ def _saved(
     if resumed.has_finished and not (is_ours and has_failed):
         return None
     planned = manifests.planned(stored.runs.next.manifest) if stored.runs.next is not None else None
-    return Saved(name, resumed.step, not is_ours, planned)
+    return Saved(name, resumed.step, not is_ours, planned, caveat)
