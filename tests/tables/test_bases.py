@@ -268,6 +268,22 @@ def test_a_copy_is_a_folder_of_format_4_that_needs_nothing_else_and_both_export_
         assert plain.weight.equal(job.expected[4][0])
 
 
+def test_a_store_is_told_the_size_of_each_file_with_whole_blocks_so_that_a_bucket_can_plan_its_parts(job, monkeypatch):
+    put = type(job.store).put
+    sizes = {}
+
+    def recorded(store, key, data):
+        put(store, key, data)
+        if key.endswith(".safetensors"):
+            sizes[key] = (getattr(data, "size", None), len(store.get(key)))
+
+    monkeypatch.setattr(type(job.store), "put", recorded)
+    job.run(3, rows=lambda step: 8 if step else ROWS)
+    exports.copy(job.store, job.names[-1], type(job.store)(job.folder / "copy"), lambda _: None)
+    assert sum(size > TABLE_BYTES for _, size in sizes.values()) == 2
+    assert all(told == size for told, size in sizes.values())
+
+
 def test_mirrored_checkpoints_alternate_between_two_copies_and_repair_a_damaged_one(job):
     job.run(5)
     first, second, third = job.names

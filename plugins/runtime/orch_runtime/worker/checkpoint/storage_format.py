@@ -46,7 +46,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import MAIN, Shard, Step
 from orch_runtime.checkpoints import block_index, doubts, manifests, tensor_pool
@@ -261,7 +261,7 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
 
     stem = part.stem if part.extra is None else f"{part.stem}.extra-{part.extra}"
     key = f"{stem}.safetensors"
-    store.put(key, measured())
+    store.put(key, SizedChunks(measured(), len(header) + sum(tensor.nbytes for tensor in inline.values())))
     check()
     row: PartRow = {
         "key": key,
