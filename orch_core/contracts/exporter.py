@@ -108,9 +108,8 @@ class Dashboard(ABC):
     def receiver_for_hosts(self) -> str:
         """Return the URL to which processes on the job's other hosts send telemetry (OTLP), or "" for none.
 
-        An ``https`` endpoint requires a certificate of the job
-        (:mod:`orch_core.network.certificate_authority`). An ``http`` endpoint requires the job's token as
-        ``authorization: Bearer``, which exposes the token, so orch prints a warning. If the job's coordinators move,
+        It must be an ``https`` endpoint that requires a certificate of the job
+        (:mod:`orch_core.network.certificate_authority`); orch refuses any other. If the job's coordinators move,
         senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
         """
         return ""

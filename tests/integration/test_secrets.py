@@ -3,6 +3,7 @@
 import base64
 import hashlib
 import json
+import os
 import re
 import secrets
 import shutil
@@ -140,3 +141,13 @@ def test_no_secret_is_in_a_file_or_reply_after_kills_a_resume_with_new_values_an
         assert receiver.subjects[-1] == "failed"
         assert_no_leak(tmp_path, [*replies, json.dumps(receiver.messages)])
     assert b"<secret:DECLARED>" in (tmp_path / "run.pt").read_bytes()
+
+
+def test_no_secret_is_in_a_file_after_a_script_has_failed_with_one_under_orch_torchrun(tmp_path):
+    (tmp_path / "fails.py").write_text("import sys\nraise RuntimeError(f'{len(sys.argv[1])} {sys.argv[1]}')\n")
+    url = f"https://ada:{MARK}@data.invalid"
+    command = [sys.executable, "-m", "orch_core.cli.main", "torchrun", "--max-restarts", "0", "fails.py", url]
+    environment = {**os.environ, "ORCH_HOME": str(tmp_path / "home")}
+    ended = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert f"RuntimeError: {len(url)} https://<secret:ORCH_LOGIN_DATA_INVALID:login>@" in ended.stdout + ended.stderr
+    assert_no_leak(tmp_path, [ended.stdout, ended.stderr])

@@ -364,7 +364,7 @@ def _receiver(table: _Table) -> Receiver:
     if bool(parsed.webhook) == bool(parsed.command):
         raise table.error("a receiver has either webhook or command")
     if parsed.webhook and not re.match(r"https?://[^/\s]+", parsed.webhook):
-        raise table.error(f"webhook should be an http or https address, not {parsed.webhook!r}")
+        raise table.error("webhook should be an http or https address")
     table.finish()
     return parsed
 

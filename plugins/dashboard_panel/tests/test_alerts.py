@@ -349,6 +349,7 @@ def test_a_webhook_receives_posts_and_its_failures_are_recorded(
 
     class Hook(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
+            assert self.headers["authorization"] == "Basic b3BzOnBAc3M="  # ops:p@ss
             got.append(json.loads(self.rfile.read(int(self.headers["content-length"]))))
             if 1 < len(got) <= 1 + ATTEMPTS:
                 self.wfile.write(b"not HTTP\r\n")
@@ -362,7 +363,7 @@ def test_a_webhook_receives_posts_and_its_failures_are_recorded(
     server = HTTPServer(("127.0.0.1", 0), Hook)
     thread = Thread(target=server.serve_forever)
     thread.start()
-    rules = RULES.replace('command: ["true"]', f"webhook: 'http://127.0.0.1:{server.server_port}/hook'")
+    rules = RULES.replace('command: ["true"]', f"webhook: 'http://ops:p%40ss@127.0.0.1:{server.server_port}/hook'")
 
     async def main() -> list[dict[str, str]]:
         sender, seen = Sender(skip_pause), []

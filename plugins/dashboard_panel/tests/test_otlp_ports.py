@@ -90,13 +90,6 @@ def test_local_senders_need_the_senders_token_or_the_api_token(run: Run, tmp_pat
     run(main())
 
 
-def test_a_plugin_without_tls_gets_the_token_with_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert (
-        variables("http://h1:1", tmp_path, TOKEN, {})[f"{METRICS_PREFIX}HEADERS"] == f"authorization=Bearer%20{TOKEN}"
-    )
-    assert "upgrade the plugin" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("facts", [{}, {"on": ""}])
 def test_a_local_job_has_one_port(run: Run, tmp_path: Path, facts: dict[str, str]) -> None:
     async def main() -> None:

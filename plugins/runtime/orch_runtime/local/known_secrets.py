@@ -19,9 +19,12 @@ import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
+from typing import TypeVar
 from urllib.parse import quote, quote_plus, unquote
 
 from orch_core.contracts.errors import ConfigurationError
+
+T = TypeVar("T")
 
 DECLARED = "ORCH_SECRETS"  # for a job's processes: the names that `--secret` has selected, with commas between them
 LOGIN_PREFIX = "ORCH_LOGIN_"  # of a variable that holds the USER:PASSWORD of a URL on the command line
@@ -44,6 +47,7 @@ _CLOUD_SETTING = re.compile(r"(AWS|AZURE|GOOGLE)_\w*(REGION|PROFILE|ENDPOINT|END
 _SWITCHES = ("true", "false", "none")
 _NOT_INHERITED = ("ORCH_NOTIFY",)  # no other process could resolve a reference to these variables
 
+_public_names: set[str] = set()
 _declared: set[str] = set()
 _at_script_start: dict[str, str] = {}
 
@@ -143,6 +147,16 @@ def inherited() -> Secrets:
 def redact(text: str) -> str:
     """Return `text` without this process's secrets, and without the login of any URL."""
     return current().redact(text)
+
+
+def with_public_names(values: Mapping[str, T]) -> Mapping[str, T]:
+    """Return the logged `values` without secrets in their names. Each name is searched only once."""
+    if values.keys() <= _public_names:
+        return values
+    secrets = current()
+    renamed = {secrets.conceal(name, with_weak=False): value for name, value in values.items()}
+    _public_names.update(renamed)
+    return renamed
 
 
 def declare(names: Iterable[str]) -> None:

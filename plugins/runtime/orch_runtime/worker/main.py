@@ -31,6 +31,7 @@ from orch_runtime.local import (
     code_archive,
     error_report,
     installed_program,
+    known_secrets,
     local_ranks,
     setenv_race,
     stack_dumps,
@@ -273,6 +274,7 @@ def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], N
     `reason` is first saved in the job's folder and printed. A worker without such a folder does neither.
     """
     if is_failure(code) and setting.folder is not None:
+        reason = known_secrets.redact(reason)
         failure = Failure(
             setting.worker, "configuration" if code == 2 else "orch", reason, exit_code=code, at=time.time()
         )

@@ -18,7 +18,7 @@ from pathlib import Path
 from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
-from orch_runtime.api.host import SCRIPT_COPY_VARIABLE, script_path, serve_dumps
+from orch_runtime.api.host import SCRIPT_COPY_VARIABLE, current_secrets, script_path, serve_dumps
 from orch_runtime.api.process import ImportHooks, script_program
 from orch_torchrun import error_file, inherited_mark, preloading
 from orch_torchrun.process import save_votes
@@ -48,7 +48,7 @@ def _run_rank(order: RankOrder) -> None:
         if number.name in order.ending_signals and signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.SIG_DFL)
     if order.executes:
-        _execute(list(order.arguments))
+        _execute([*map(current_secrets().reveal, order.arguments)])
     folder = Path(os.environ["ORCH_JOB_FOLDER"])
     worker = os.environ["ORCH_WORKER"]
     job = codec.decode(JobFile, (folder / "job.json").read_bytes())

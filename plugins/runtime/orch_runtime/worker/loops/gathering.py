@@ -27,11 +27,11 @@ from orch_runtime.worker.data.seeds import Generators, seed_all, seed_of
 from orch_runtime.worker.devices import accelerator
 from orch_runtime.worker.loops.loop_setup import LoopSetup
 from orch_runtime.worker.state.carried_values import decode, encode
+from orch_runtime.worker.state.stored_secrets import GATHERED
 
 Item = TypeVar("Item")
 T = TypeVar("T")
 
-GATHERED = "run.gather()"  # the key of gathered values among the results that are kept for joiners
 EXCHANGED = 24 * 1024 * 1024  # characters from all members in one exchange, which may be forwarded as one message
 REMEMBERED = 64 * 1024  # the most characters of one gather that are kept for workers that join within the epoch
 VALUE = "value"

@@ -30,7 +30,7 @@ from torch.utils.data import IterableDataset
 
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
-from orch_runtime.local import local_ranks
+from orch_runtime.local import known_secrets, local_ranks
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
@@ -302,6 +302,7 @@ class LoopSetup:
         an evaluation. That also holds before and after training.
         """
         self.check()
+        values = known_secrets.with_public_names(values)
         if self._pass.report is not None:
             self._pass.report.logged.update(
                 {name: queued(value) or _number(f"run.log({name}=...)", value) for name, value in values.items()}

@@ -10,6 +10,8 @@ from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 
+from orch_runtime.local import known_secrets
+
 ERROR_LENGTH = 4000
 
 
@@ -57,7 +59,7 @@ class SetupRetry:
         remedy = Remedy.REAL_CLOCK if self.remedy is Remedy.HIDE_OUTPUT else Remedy.HIDE_OUTPUT
         try:
             self._file.parent.mkdir(mode=0o700, exist_ok=True)
-            self._file.write_text(json.dumps([self._run, remedy, error[:ERROR_LENGTH]]))
+            self._file.write_text(json.dumps([self._run, remedy, known_secrets.redact(error)[:ERROR_LENGTH]]))
         except OSError:  # without the note, the attempts would never end
             return False
         return remedy is Remedy.HIDE_OUTPUT

@@ -18,6 +18,7 @@ from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.device_messages import Device
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.local import slurm_allocation, user_signals
+from orch_runtime.local.known_secrets import with_public_names
 from orch_runtime.protocol.leader.decisions import REQUEUE
 from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.worker.data.loader import Loader
@@ -332,7 +333,7 @@ class AdapterSession:
 
     def record_with_step(self, values: Mapping[str, float | Tensor]) -> None:
         """Add `values` to the job's training curves at the current step, without synchronizing with the device."""
-        self._steps.curves.add_to_step(values)
+        self._steps.curves.add_to_step(with_public_names(values))
 
     def record_evaluation(self, values: Mapping[str, float], *, shown: Mapping[str, float]) -> None:
         """Add the evaluation metrics `values` to the job's training curves.
@@ -340,8 +341,8 @@ class AdapterSession:
         `shown` is a separate mapping of metrics to display in the job's status, final summary and telemetry.
         """
         if shown:
-            self._steps.display_values(shown)
-        self._steps.curves.evaluation(self._steps.global_step, values)
+            self._steps.display_values(with_public_names(shown))
+        self._steps.curves.evaluation(self._steps.global_step, with_public_names(values))
 
 
 class AdapterLoop(LoaderLoop):
