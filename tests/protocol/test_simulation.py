@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_core.contracts.cluster_state import MainDuties
 from orch_runtime.coordinator.leader_loop import RULES_S
 from orch_runtime.protocol.leader import views
 from orch_runtime.protocol.leader.leader_state import IDLE_S
@@ -37,7 +38,9 @@ def test_random_jobs_violate_no_invariant(part):
 @pytest.mark.parametrize("part", range(PARTS))
 def test_random_jobs_never_skip_work_that_only_the_main_worker_does(part):
     for seed in range(part, DUTY_SEEDS, PARTS):
-        Simulation(seed, draw(random.Random(seed), duties=True)).run()
+        swarm = draw(random.Random(seed), duties=True)
+        swarm.main_code_every = seed % 3 if swarm.duties is MainDuties.TRAINING else 0
+        Simulation(seed, swarm).run()
 
 
 @pytest.mark.parametrize("part", range(PARTS))

@@ -47,6 +47,7 @@ class Results:
     values: tuple[Digest, ...] = ()  # of parameters with owners, after an update; only with the sums
     shards: int = 0  # the shard count, which real members send in their cursors
     stamps: tuple[Stamp, ...] = ()
+    interrupts: bool = False  # with `stop`: the scripts end within their loops
 
     @property
     def decided(self) -> "Results":

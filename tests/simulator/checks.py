@@ -45,6 +45,7 @@ class Checks:
         self.outlived = False  # a view has gone on without any member of the formed one
         self.forgotten_steps = 0  # by a single coordinator, when nobody could tell it of them
         self.rested = 0  # workers that ran the rest of the script
+        self._runs_end: dict[tuple[ViewNumber, int], bool] = {}  # by the view and the step in which training ended
         self.reshard = False  # batches, by an order
         self.finished: Finished | None = None  # the newest end that was committed, even if its log is lost
 
@@ -437,7 +438,23 @@ class Checks:
         same = str(worker.script.state) == finished.digest
         hold(same, f"{worker.name} goes on with another state than the end's")
         self.simulation.update_checks.rest(worker)
+        self._runs_end_rightly(worker, finished)
         self.rested += 1
+
+    def _runs_end_rightly(self, worker: "Worker", finished: Finished) -> None:
+        """Check that the code after the loops runs on all members or on none, and only if the user wants that."""
+        swarm, script = self.simulation.swarm, worker.script
+        agreed = self._runs_end.setdefault((worker.member.saw, finished.steps), script.runs_end)
+        hold(script.runs_end == agreed, f"all members agree on whether the script's end runs, but not {worker.name}")
+        cluster_state = self.simulation.register.cluster_state
+        is_ordered = cluster_state is not None and cluster_state.runs_end
+        has_stopped_itself = swarm.stop_at is not None and finished.steps > swarm.stop_at
+        is_trained = finished.steps == swarm.steps or has_stopped_itself or worker.code.has_no_step
+        if script.runs_end:
+            hold(is_trained or is_ordered, f"{worker.name} runs the script's end after a stop, without --finish")
+        else:
+            hold(script.steps.requests.stop or bool(cluster_state and cluster_state.stop), "only a stop ends a script")
+            hold(not is_ordered, f"{worker.name} skips the script's end in spite of --finish")
 
     def _may_fail(self, cluster_state: ClusterState) -> bool:
         """Return whether a store is silent, or the worker in the only slot has fallen back and can save nothing."""

@@ -14,6 +14,7 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_runtime.messages.status import Phase
 from orch_runtime.protocol.worker import stepper_tasks
 from orch_runtime.protocol.worker.lineage import copy_routes, source_of
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.protocol.worker.optimizer_ownership import OptimizerOwnership
 from orch_runtime.protocol.worker.state_share import StateShare
 from orch_runtime.protocol.worker.stepper import Stepper
@@ -57,6 +58,7 @@ class Part(NamedTuple):
     saves: int
     logged: tuple[Contribution, ...]  # in an exchange
     replica: Said
+    interrupts: bool
 
 
 class Script:
@@ -105,19 +107,28 @@ class Script:
         self.worker.hop(self.worker.ready)
         try:
             while (yield from self._begin()):
+                yield from self.worker.main_code.arrive()
                 yield from self._inner_loop()
                 yield from self._outer_body()
         except OutOfMemory:
             yield from self._fall_back()
         yield from self.worker.code.wait(self._copied)
+        yield from self.worker.main_code.arrive()
         yield from self._serve()
         self.checks.rest(self.worker)
         self.replica.end()
-        yield from self._rest()
+        if self.runs_end:
+            yield from self._rest()
         while self.worker.saves.busy:
             yield None
-        self.is_complete = True
+        self.is_complete = self.runs_end
         self.worker.exit(0)
+
+    @property
+    def runs_end(self) -> bool:
+        """Whether the code after the loops runs. A stop from outside prevents that, unless training is complete."""
+        loop = self.steps.loop
+        return loop.end_reason != INTERRUPTED or self.course.number(loop.next_step) >= self.swarm.steps
 
     def _rest(self) -> Incarnation:
         """Run the script's code after its loops."""
@@ -240,10 +251,16 @@ class Script:
         if self.swarm.owners:
             yield from self._step_optimizer()
         self.worker.point("outer body")
-        while (trip := self.course.trip(self.steps.loop.next_step)) == ExchangeKind.UPDATE or (
-            trip and not self.steps.loop.end_reason
-        ):
+        yield from self.worker.main_code.run()
+        while self._is_exchanged(trip := self.course.trip(self.steps.loop.next_step)):
             yield from self._go_through(trip)
+
+    def _is_exchanged(self, trip: int) -> bool:
+        """Return whether the exchange `trip` takes place. A script that is stopped from outside still evaluates."""
+        end_reason = self.steps.loop.end_reason
+        if trip == ExchangeKind.EVALUATION:
+            return end_reason in ("", INTERRUPTED)
+        return trip == ExchangeKind.UPDATE or (trip != STEP and not end_reason)
 
     def _go_through(self, trip: int) -> Incarnation:
         """An exchange that is no step of the script."""
@@ -330,7 +347,13 @@ class Script:
                 shards, now = self.steps.shards, self.worker.world.now
                 stop, cut, ended_in = results.stop, results.cut, results.ended_in
                 self.steps.apply_catch_up_step(
-                    step, results.costs, stop=stop, now=now, resharding=cut, ended_in=ended_in
+                    step,
+                    results.costs,
+                    stop=stop,
+                    interrupts=results.interrupts,
+                    now=now,
+                    resharding=cut,
+                    ended_in=ended_in,
                 )
                 self.checks.right(self.worker, results, shards)
                 self._applied(results, (), shards)
@@ -540,7 +563,9 @@ class Script:
             self.steps.requests.save, free=not (saves.busy or saves.news.is_trying_update)
         )
         logged = tuple(self._contributions.values()) if self._trip else ()
-        mine = Part(ends, self.steps.work.cost, self.steps.requests.resharding, save_vote, logged, self.replica.said)
+        requests = self.steps.requests
+        interrupts = requests.interrupts(self.steps.loop.next_step, wanted=wanted)
+        mine = Part(ends, self.steps.work.cost, requests.resharding, save_vote, logged, self.replica.said, interrupts)
         parts = yield from self._gather("barrier", step, mine, point="barrier part sent")
         costs = tuple(parts[member].cost for member in sorted(parts))
         cut = min((part.cut for part in parts.values()), key=lambda cut: cut.number)
@@ -551,7 +576,8 @@ class Script:
         said = [parts[member].replica for member in sorted(parts)]
         self.replica.compare(said)
         rest = (logged, self._new_values, self.steps.shards, tuple(stamp for stamp, _ in said))
-        return Results(step, total.digest, stop, costs, total.anew, cut, view, order, *rest)
+        interrupts = stop and all(part.interrupts for part in parts.values() if part.stop)
+        return Results(step, total.digest, stop, costs, total.anew, cut, view, order, *rest, interrupts)
 
     def _align(self, group: Group, step: Step) -> Incarnation:
         """Copy the source's last bits in two portions, as `Alignment` does."""
@@ -640,7 +666,16 @@ class Script:
         shards, keeps = self.steps.shards, self.worker.feeds.feeds_somebody
         step, costs, stop, cut = results.step, results.costs, results.stop, results.cut
         shard_state, ended_in = tuple(carried), results.ended_in
-        if self.steps.apply(step, shard_state, costs, stop=stop, resharding=cut, ended_in=ended_in, keeps=keeps):
+        if self.steps.apply(
+            step,
+            shard_state,
+            costs,
+            stop=stop,
+            interrupts=results.interrupts,
+            resharding=cut,
+            ended_in=ended_in,
+            keeps=keeps,
+        ):
             assert self.steps.plan is not None
             self.checks.applied(self.worker, self.steps.plan, results, shards)
             self._applied(results, carried, shards, keeps=keeps)

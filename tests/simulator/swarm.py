@@ -139,6 +139,7 @@ class Swarm:
     max_restarts: int = 1000
     duties: MainDuties = MainDuties.NONE  # with any, the set-up also makes a decision
     main_timeout_s: float = 1800.0
+    main_code_every: int = 0  # only the main worker has code after so many steps: see `MainCode`; 0: never
     failing_setups: float = 0.0  # the probability that a worker fails in its set-up while others hold the state
     join_every: int = 1  # the number of steps in an irregular epoch, within which the members cannot pause
     until_s: float = 4.0  # when faults stop

@@ -14,6 +14,7 @@ from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.worker import leaderless
 from orch_runtime.protocol.worker import member_events as machine
 from orch_runtime.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
+from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.protocol.worker.member import EVICTED, Member
 from orch_runtime.protocol.worker.member_events import Effect, Event
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets, first_targets, is_listed
@@ -28,7 +29,7 @@ from tests.simulator.device import Device
 from tests.simulator.follow import CatchUpRequest, Feeds, Following, Label
 from tests.simulator.links import Links
 from tests.simulator.local_ranks import LocalRanks, RankLink
-from tests.simulator.main_worker import Setup
+from tests.simulator.main_worker import MainCode, Setup
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
 from tests.simulator.updates import Code
@@ -62,6 +63,7 @@ class Worker(Client):
         self.device = Device()
         self.code = Code(self)
         self.setup = Setup(self)
+        self.main_code = MainCode(self)
         self.script = BlockScript(self) if swarm.blocks else Script(self)
         self.feeds = Feeds(self)
         self.following = Following(self)
@@ -231,6 +233,7 @@ class Worker(Client):
             fits_in_view=self.block_script.fits_in_view if self.simulation.swarm.blocks else None,
             main_duties=self.simulation.swarm.duties if self._announced else None,
             proposals=self.setup.proposals,
+            missed_work=self.main_code.missed_work,
             stops=script.stops,
             held=self.code.held,
             is_saving=self.code.held is not None and saves.busy,
@@ -292,9 +295,8 @@ class Worker(Client):
         script = self.script
         cursor = self.simulation.course.cursor(script.steps.loop.next_step)
         steps, digest = cursor.global_step(script.steps.loop.next_step), str(script.state)
-        return Finished(
-            steps, digest, digest, {}, TRAINING, stopped=script.steps.loop.end_reason == "stop", cursor=cursor
-        )
+        stopped = script.steps.loop.end_reason in ("stop", INTERRUPTED)
+        return Finished(steps, digest, digest, {}, TRAINING, stopped=stopped, cursor=cursor)
 
     @property
     def block_script(self) -> BlockScript:

@@ -93,7 +93,7 @@ def servers_wait_for_the_main_worker(play: Play) -> None:
 @_job()
 def the_job_is_stopped_in_the_pause(play: Play) -> None:
     _in_the_pause(play, play.order("stop"))
-    play.expect("the user is warned", lambda: any(one.kind == "incomplete" for one in play.cluster_state.events))
+    play.expect("the stop needs no main worker", lambda: play.cluster_state.status is JobStatus.STOPPED)
 
 
 @_job()
