@@ -106,6 +106,22 @@ false-promise-to-continue: a job that needs its main worker does not say that it
 exhausted-slot-is-retried-at-once: a slot whose workers cannot train does not keep interrupting the job
     leader.replacement_limit.delay_s: if known is None or => if True or
 
+# stops, and code that only the main worker runs
+stop-runs-the-end: a stop from outside ends the script within its loop
+    worker.stepper_requests.Requests.interrupts: return self.stop and => return False and
+finish-is-ignored: `orch stop --finish` lets the script run its end
+    worker.stepper_requests.Requests.interrupts: self.runs_end or =>
+own-vote-ends-the-script: the members decide together whether the script's end runs
+    worker.stepper.Stepper._leave_inner: if interrupts else => if self.requests.interrupts(step, wanted=False) else
+finish-without-main: `orch stop --finish` fails if no main worker has run the script's end
+    leader.main_worker.missed_end: if cluster_state.runs_end and => if False and
+returns-to-after-missed-work: the job returns to a checkpoint from before the code that was skipped
+    leader.missed_work.respond: work.latest_checkpoint => 10**9
+missed-work-is-forgotten: a job that cannot make up for skipped code fails at its end
+    leader.next_cluster_state._finish: elif final_status is JobStatus.FINISHED: => elif False:
+repeats-missed-work-forever: a job repeats the steps from one checkpoint only a few times
+    leader.missed_work._obstacle: earlier >= REPEATS => False
+
 # rollbacks
 old-generation-joins: a worker that was started before a rollback never joins after it
     leader.admission.ready: status.generation == cluster_state.generation => True
@@ -265,7 +281,7 @@ sums-kept-after-a-loss: if strategy state was lost in the open step, all survivo
 another-feeder: if strategy state can be lost with its feeder, a joiner asks no other member
     worker.catch_up.Joiner.ask: stateful and self.had is not None => False
 end-kept-local: a member that does not know where training ended before still ends there with the others
-    worker.stepper_requests.Requests.votes_to_end: step + 1 >= self.end_at => False
+    worker.stepper_requests.Requests._is_scripts_last: step + 1 >= self.end_at => False
 stop-kept-local: the members end at the step that the barrier decides
     worker.stepper.Stepper._leave_inner: if stop: => if stop and self.requests.stop:
 cut-by-own-order: the shard count changes only once all members have received the request
