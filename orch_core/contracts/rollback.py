@@ -55,3 +55,4 @@ class Rollback:
     view: ViewNumber  # the last view before the rollback
     reason: str
     damage: DivergenceDiagnosis | None = None  # None unless the states have differed
+    missed_at: GlobalStep | None = None  # the step after which the main worker's code was missed, if that is the reason

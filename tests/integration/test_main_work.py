@@ -1,6 +1,7 @@
 """Real jobs of orch's own API whose main worker is killed: what only it saves and logs happens exactly once."""
 
 import re
+import signal
 import textwrap
 
 import pytest
@@ -49,6 +50,7 @@ for epoch in run.epochs(3):
 """
 INDENTS = {"setup": 0, "before_epoch": 4, "before_step": 8, "after_step": 8, "after_epoch": 4}
 SAVE = "if run.is_main:\n    row(epoch)\n    {}\n    torch.save(run.step, f'{{epoch}}.pt')"
+ROTATION = "if epoch == 1: os.rename('last.pt', 'before.pt')\n    die(8)\n    torch.save(run.step, 'last.pt')"
 EPOCH_ROWS = [str(epoch) for epoch in range(EPOCHS)]
 STEP_ROWS = [str(step) for step in range(EPOCHS * STEPS)]
 
@@ -128,6 +130,31 @@ def test_a_log_has_one_row_for_each_step(tmp_path, case):
     assert rows(tmp_path) == STEP_ROWS, ended.output
 
 
+@pytest.mark.thorough
+def test_calls_of_run_once_that_only_the_main_worker_can_make_happen_once(tmp_path):
+    before_epoch = "run.once(lambda: row(f'a{epoch}'))\nrun.once(lambda: [row(f'b{epoch}'), die(0)] and None)"
+    ended = run_job(tmp_path, before_epoch=before_epoch)
+    assert (ended.code, rows(tmp_path)) == (0, ["a0", "b0", "a1", "b1", "a2", "b2"]), ended.output
+
+
+@pytest.mark.thorough
+def test_a_job_that_is_stopped_before_it_could_report_missing_files_reports_them_after_the_resume(tmp_path):
+    parts = {
+        "after_step": "while run.step == 8 and os.path.exists('hold'): time.sleep(0.01)",
+        "after_epoch": f"if run.is_main:\n    {ROTATION}",
+    }
+    (tmp_path / "hold").touch()
+    with start(tmp_path, **parts) as job:
+        job.until("the refusal", lambda: "the job will fail" in job.output() or None)
+        job.kill(job.job_file()["agent_pid"], signal.SIGTERM)
+        job.until("the stop", lambda: job.status()["stop"] or None)
+        (tmp_path / "hold").unlink()
+        assert job.finish().summary["steps"] < EPOCHS * STEPS
+    ended = run_job(tmp_path, "--resume", **parts)
+    assert (ended.code, ended.summary["steps"]) == (1, EPOCHS * STEPS), ended.output
+    assert "may be missing" in ended.summary["failure"]["message"]
+
+
 def test_a_script_that_only_prints_on_the_main_worker_does_not_wait_for_one(tmp_path):
     after_epoch = "run.save(f'{epoch}.pt', run.step)\nif run.is_main: print(f'epoch {epoch}')"
     ended = run_job(tmp_path, after_step="die(4)", after_epoch=after_epoch)
@@ -137,8 +164,7 @@ def test_a_script_that_only_prints_on_the_main_worker_does_not_wait_for_one(tmp_
 
 
 def test_a_job_finishes_and_then_fails_if_the_interrupted_code_is_unsafe_to_repeat(tmp_path):
-    rotation = "if epoch == 1: os.rename('last.pt', 'before.pt')\n    die(8)\n    torch.save(run.step, 'last.pt')"
-    ended = run_job(tmp_path, after_epoch=f"if run.is_main:\n    {rotation}")
+    ended = run_job(tmp_path, after_epoch=f"if run.is_main:\n    {ROTATION}")
     assert (ended.code, ended.summary["steps"]) == (1, EPOCHS * STEPS), ended.output
     assert "it had already moved last.pt to before.pt" in ended.summary["failure"]["message"]
     assert torch.load(tmp_path / "before.pt") == 4

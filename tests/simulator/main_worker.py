@@ -92,11 +92,12 @@ class MainCode:
         last_due = self._step - self._step % self._every
         if files.reached < last_due:
             self.missed_work = MissedWork(files.reached, files.reached, "log.csv")
+            worker.script.paused = True
             worker.hop(worker.report)
             worker.point("missed work")
             while not self._is_answered:
                 yield None
-            self.missed_work = None
+            worker.script.paused = False
             self._is_frozen = worker.script.steps.requests.stop
         self._record()
 

@@ -23,6 +23,7 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.local import subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
 from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
@@ -990,6 +991,29 @@ def test_files_are_restored_if_a_worker_is_killed_after_its_subprocess_deleted_t
         subprocess_backups.SubprocessBackups(settled.folder / "outputs").hand_over(files, owner="agent")
         files.put_back(files.abandoned())
     assert (read("out/log"), torch.load("out/model.pt")) == ("header\n1\n", "trained")
+
+
+def test_another_workers_setup_does_not_undo_what_a_new_main_worker_does_to_its_log(job):
+    log_steps(job, "w", range(4), is_killed=True)
+    job.start_again(resumes=True)
+    with job.worker("w1", is_adapted=False, is_killed=True) as other:
+        shell("true")
+    with job.worker(is_adapted=False), logging_to("log", "w") as write:
+        with unobserved():
+            other._setup.put_back()
+        job.reach(2)
+        write("2\n")
+    assert (read("log").split(), job.warnings) == (["header", *"012"], [])
+
+
+def test_another_workers_setup_does_not_bring_back_the_rows_of_steps_that_run_again(job):
+    log_steps(job, "reopened", range(4), is_killed=True)
+    job.start_again(resumes=True)
+    with job.worker("w1", is_adapted=False, is_killed=True) as other:
+        shell("true")
+    log_steps(job, "reopened", [1])
+    other._setup.put_back()
+    assert read("log").split() == ["header", *"01"]
 
 
 def test_what_training_writes_and_deletes_during_another_workers_setup_counts(settled):

@@ -43,8 +43,10 @@ def test_a_lingering_dashboard_closes_its_output_and_gives_its_port_to_the_next_
         try:
             port = int(child.stdout.readline())
             assert (child.stdout.read(), child.poll()) == (LINGERS, None)
-            listener, note = server._listen("127.0.0.1", port)
-            with listener:
-                assert (listener.getsockname()[1], note) == (port, "")
+            listeners, note = server._listen("127.0.0.1", port)
+            ports = {listener.getsockname()[1] for listener in listeners}
+            for listener in listeners:
+                listener.close()
+            assert (ports, note) == ({port}, "")
         finally:
             child.kill()

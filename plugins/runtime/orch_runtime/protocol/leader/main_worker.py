@@ -128,8 +128,9 @@ def owes_end(cluster_state: ClusterState) -> bool:
 
 
 def missed_end(cluster_state: ClusterState, wall: float) -> Failure | None:
-    """Return a failure if `orch stop --finish` has asked for the script's end, and the main worker has not run it."""
-    if cluster_state.runs_end and owes_end(cluster_state):
+    """Return a failure if `orch stop --finish` has asked for the script's end, and that has not run completely."""
+    lacks_main = bool(cluster_state.main_duties) and is_missing(cluster_state, cluster_state.ended)
+    if cluster_state.runs_end and (lacks_main or not cluster_state.ended):
         return Failure(_newest(cluster_state), "exit", INCOMPLETE, at=wall)
     return None
 

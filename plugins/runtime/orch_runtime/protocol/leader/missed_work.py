@@ -18,7 +18,7 @@ from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.rollback import roll_back
 
 REPEATS_WORK = "the main worker was lost in code that only it runs"
-REPEATS = 3  # from one checkpoint, because the code itself may be what ends the main worker
+REPEATS = 3  # for the same code, because the code itself may be what ends the main worker
 YOUNG_S = 300.0  # a job that has trained for less may begin anew, even if it has a later checkpoint or writes none
 
 
@@ -30,15 +30,19 @@ def respond(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         return cluster_state
     is_current = status.generation == cluster_state.generation and status.worker not in cluster_state.dead_set
     has_certain_view = cluster_state.view is not None and cluster_state.forgotten is None
-    is_answered = cluster_state.is_ending or cluster_state.deferred_failure is not None
-    if not (is_current and has_certain_view) or is_answered:
+    if not (is_current and has_certain_view) or cluster_state.deferred_failure is not None:
+        return cluster_state
+    if cluster_state.runs_end:
+        return _fail_at_end(cluster_state, status.worker, work, "the job was stopped before it could go back", wall)
+    if cluster_state.is_ending:  # a resumed job goes back
         return cluster_state
     checkpoint = before_difference(cluster_state.named_checkpoints, work.latest_checkpoint)
     if why := _obstacle(cluster_state, work, checkpoint, wall):
         return _fail_at_end(cluster_state, status.worker, work, why, wall)
     start = f"checkpoint {checkpoint}" if checkpoint else "the first step"
     text = f"{REPEATS_WORK}, after step {work.step}: new workers repeat the steps from {start} on"
-    return roll_back(cluster_state, checkpoint, REPEATS_WORK, wall).with_event(wall, EventKind.RESTART, text)
+    restarted = roll_back(cluster_state, checkpoint, REPEATS_WORK, wall, missed_at=work.step)
+    return restarted.with_event(wall, EventKind.RESTART, text)
 
 
 def _obstacle(cluster_state: ClusterState, work: MissedWork, checkpoint: str, wall: float) -> str:
@@ -52,7 +56,7 @@ def _obstacle(cluster_state: ClusterState, work: MissedWork, checkpoint: str, wa
         return "there is no checkpoint from before it"
     if work.obstacle and work.obstacle_step >= step_and_view(checkpoint)[0]:
         return f"orch does not run that code again, because {work.obstacle}"
-    earlier = sum((one.reason, one.checkpoint) == (REPEATS_WORK, checkpoint) for one in cluster_state.rollbacks)
+    earlier = sum(rollback.missed_at == work.step for rollback in cluster_state.rollbacks)
     return f"{earlier} repetitions have not helped" if earlier >= REPEATS else ""
 
 

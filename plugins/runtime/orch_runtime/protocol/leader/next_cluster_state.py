@@ -44,6 +44,7 @@ from orch_core.contracts.cluster_state import (
     replace_if_changed,
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, SUBMITTER, GlobalStep, Term, WorkerId, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -195,6 +196,8 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     """
     match name:
         case "stop" if cluster_state.stop:
+            if args.get("finish") and not cluster_state.runs_end:
+                raise ConfigurationError("the job is already stopping: resume it, and then run `orch stop --finish`")
             return cluster_state
         case "stop":
             stopped = stop(cluster_state, args.get("how", "stopped"), wall)
@@ -273,8 +276,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, due = checkpoint_schedule.order(new, wall)
         next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
         check_at = min((t for t in (check_at, next_stuck, next_save, next_recut) if t is not None), default=None)
-    if new.deferred_failure is not None and new.status is JobStatus.STOPPED:
-        new = _failed(new, new.deferred_failure, wall)
+    if new.status is JobStatus.STOPPED and (failure := new.deferred_failure or main_worker.missed_end(new, wall)):
+        new = _failed(new, failure, wall)
     # The branches above may have found another failure of updated code.
     new = code_updates.contain_failure(new, wall)
     # The slots' states follow from the new view. They are updated before `assign`, so that the commit that records a

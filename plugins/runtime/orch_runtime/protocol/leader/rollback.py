@@ -16,6 +16,7 @@ alive, and some may be unreachable or unknown to the leader. Four rules keep the
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, IncarnationState
+from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.rollback import DivergenceDiagnosis, Rollback
 from orch_runtime.protocol.checkpoint.names import step_and_view
 
@@ -23,19 +24,24 @@ ROLLBACKS_KEPT = 16  # by then the checkpoints that the oldest has abandoned are
 
 
 def roll_back(
-    cluster_state: ClusterState, checkpoint: str, reason: str, wall: float, damage: DivergenceDiagnosis | None = None
+    cluster_state: ClusterState,
+    checkpoint: str,
+    reason: str,
+    wall: float,
+    damage: DivergenceDiagnosis | None = None,
+    missed_at: GlobalStep | None = None,
 ) -> ClusterState:
     """Return the cluster state in which all workers are replaced by new ones that continue from `checkpoint`.
 
     If `checkpoint` is "", they begin at the first step. The job must have a view, and must not have finished training.
     `reason` is the explanation that the user sees when the next view starts. `wall` is Unix time. The caller must add
-    the rollback to the job's event history.
+    the rollback to the job's event history. `damage` and `missed_at` are fields of :class:`Rollback`.
     """
     view = cluster_state.view
     step = step_and_view(checkpoint)[0]
     assert view is not None
     assert cluster_state.finished is None
-    rollback = Rollback(cluster_state.generation + 1, checkpoint, step, view.number, reason, damage)
+    rollback = Rollback(cluster_state.generation + 1, checkpoint, step, view.number, reason, damage, missed_at)
     present = [slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE]
     gone = tuple(
         slot

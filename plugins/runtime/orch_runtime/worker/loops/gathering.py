@@ -26,6 +26,7 @@ from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.worker.data.seeds import Generators, seed_all, seed_of
 from orch_runtime.worker.devices import accelerator
 from orch_runtime.worker.loops.loop_setup import LoopSetup
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.state.carried_values import decode, encode
 from orch_runtime.worker.state.stored_secrets import GATHERED
 
@@ -40,8 +41,9 @@ VALUE = "value"
 class Gathering:
     """The implementation of ``run.gather``, ``run.map`` and ``run.once``, with which workers share values and work."""
 
-    def __init__(self, loops: LoopSetup, me: WorkerId, *, is_main: bool) -> None:
+    def __init__(self, loops: LoopSetup, outputs: ScriptOutputs, me: WorkerId, *, is_main: bool) -> None:
         self._loops = loops
+        self._outputs = outputs
         self._steps = loops.steps
         self._me = me
         self._is_main = is_main
@@ -90,7 +92,9 @@ class Gathering:
         """
         is_first = not self._loops.context.mesh.ranks.rank
         if self._loops.waits_for_others("run.once()"):
-            return self.map(lambda _: self._sync_local_ranks(act() if is_first else None), [None])[0]
+            attempt = self._outputs.repeatable(act, self._steps.next_step)
+            return self.map(lambda _: self._sync_local_ranks(attempt() if is_first else None), [None])[0]
+        self._loops.context.main_code.note_due()
         return self._sync_local_ranks(act() if self._is_main and is_first else None)
 
     def _sync_local_ranks(self, result: T) -> T:

@@ -91,9 +91,14 @@ class MainCode:
         self.declare(MainDuties.END)
         is_training = self._applies and self._position.in_epochs
         if is_training and not self._is_due and not only_prints(frame.f_code.co_filename, frame.f_lineno):
+            self.note_due()
+            self.declare(MainDuties.TRAINING)
+
+    def note_due(self) -> None:
+        """Record that only the main worker runs some code before the loop's next point."""
+        if self._applies and self._position.in_epochs:
             self._is_due = True
             self._outputs.expect_main_code()
-            self.declare(MainDuties.TRAINING)
 
     # ---------------------------------------------------------------- the points of the loop
 
@@ -111,8 +116,8 @@ class MainCode:
                 self._steps.history.main_due = (self._run, *left)
             self._is_due = False
         self._outputs.reach(self._point, is_announced=self._is_due or self._is_always_due)
-        if not self._is_on_its_way and (progress := self._outputs.main_progress) is not None:
-            progress.reach(self._point)
+        if not self._is_on_its_way:
+            self._record_progress()
         if self._applies and self._duties is not MainDuties.TRAINING and self._has_unannounced_writes():
             self.declare(MainDuties.TRAINING)
 
@@ -126,10 +131,16 @@ class MainCode:
         if lacks_state and self._point.place is not Place.END:
             return
         self._is_on_its_way = False
-        if (progress := self._outputs.main_progress) is not None:
-            if self._applies:
-                self._make_up(progress)
-            progress.reach(self._point)
+        if self._applies and (progress := self._outputs.main_progress) is not None:
+            self._make_up(progress)
+        self._record_progress()
+
+    def _record_progress(self) -> None:
+        if (progress := self._outputs.main_progress) is None:
+            return
+        if self._point.place is Place.END and not self._bridge.news.is_stopped:
+            progress.is_frozen = False  # the job's error is about to tell the user what is missing
+        progress.reach(self._point)
 
     def _has_unannounced_writes(self) -> bool:
         """Return whether the main worker alone has just written files, in code where no test for it was noticed."""
@@ -156,10 +167,10 @@ class MainCode:
         latest = point.step - (point.place == Place.AFTER_BATCHES)
         files = self._outputs.main_only_files(unwatched=False)
         work = MissedWork(GlobalStep(point.step), latest, files, reached.obstacle_step, reached.obstacle)
-        self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint")
+        self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint", paused=True)
         self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
-        self._bridge.tell_now(missed_work=None, activity="")
-        progress.is_frozen = self._bridge.news.is_stopped
+        self._bridge.clear_activity()
+        progress.freeze(reached)
 
     def _incomplete_from(self, progress: MainProgress) -> Reached | None:
         """Return the last record of the main worker that has left due code incomplete, or None if there is none."""

@@ -128,8 +128,9 @@ class LogMarks:
         if base is None or last is None or not (_fits(path, base) and _fits(path, last)):
             self.keep_rows(path)
             return base is not None and size_of(path) <= base.size  # the set-up may have trimmed the log itself
+        marked_at = self._marks_of(path).stat().st_mtime
         was_here = bool(later_marks) or earlier.point >= self.point
-        has_unmarked_rows = last.is_open and at_start.st_mtime < earlier.at + UNMARKED_S
+        has_unmarked_rows = last.is_open and at_start.st_mtime < max(earlier.at, marked_at) + UNMARKED_S
         stop = at_start.st_size if was_here and has_unmarked_rows else last.size
         try:
             if base.size < stop <= size_of(path):

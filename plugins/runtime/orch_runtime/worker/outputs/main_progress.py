@@ -79,6 +79,11 @@ class MainProgress:
         self._written.clear()
         self._write(Reached(point, time.time(), obstacle_step, obstacle))
 
+    def freeze(self, reached: Reached) -> None:
+        """Make `reached`, the record of a main worker that has left code incomplete, this run's lasting record."""
+        self._write(reached)
+        self.is_frozen = True
+
     def observe(self, event: FileEvent) -> None:
         """Record a file operation of the training loop if it changes the loop's own input."""
         if event.is_descriptor or event.operation is Operation.APPEND:

@@ -158,6 +158,11 @@ class OutputRecord:
     def has_trained(self) -> bool:
         return self.trained_at < math.inf
 
+    @property
+    def is_main_in_setup(self) -> bool:
+        """Whether a main worker has started, and has not begun to train yet."""
+        return any(key[:2] == (MAIN, "") and end == math.inf for key, end in [*self._pauses.items()])
+
     def add_earlier_training(self, trained_at: float) -> None:
         """Record `trained_at` as the Unix time at which the job first began to train, unless a time is already known.
 

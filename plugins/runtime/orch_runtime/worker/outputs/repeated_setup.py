@@ -106,10 +106,13 @@ class RepeatedSetup:
         if operation in DESTRUCTIVE:
             self._appended.pop(path, None)
 
-    def put_back(self) -> None:
-        """Restore the output files that the script has deleted or overwritten on its way to the training loop."""
+    def put_back(self, *, also_for_others: bool = False) -> None:
+        """Restore the output files that the script has deleted or overwritten on its way to the training loop.
+
+        With `also_for_others`, this includes what the subprocesses of other set-ups have destroyed.
+        """
         paths = self._keeper.put_back()
-        self._subprocesses.restore()
+        self._subprocesses.restore(also_for_others=also_for_others)
         if paths := [*paths, *self._keeper.put_back()]:
             text = f"the set-up has deleted or overwritten {differences.listed(paths)}; training's data is back"
             print(f"orch: {text}", file=sys.stderr, flush=True)
@@ -121,7 +124,7 @@ class RepeatedSetup:
         or overwrote are restored.
         """
         self.stop_hiding()
-        self.put_back()
+        self.put_back(also_for_others=self._record.slot == MAIN)
 
     def report_appends(self, removed_bytes: Mapping[str, int]) -> None:
         """Warn if the set-up has appended to a file again. `removed_bytes` are those that orch has since taken out."""

@@ -133,9 +133,7 @@ class ScriptOutputs:
         self._keeper.adopt(from_all=False)
         self._subprocesses = SetupSubprocesses(SubprocessBackups(folder), record, self._keeper, self._is_precious)
         self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
-        self._setup.put_back()
-        self._subprocesses.restore(also_for_others=True)
-        self._setup.put_back()
+        self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
         self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
@@ -387,7 +385,7 @@ class ScriptOutputs:
             return
         if self._is_in_setup:
             with unobserved():
-                self._setup.put_back()
+                self._setup.put_back(also_for_others=self._block is not None)
                 self._logs.note_loop()
         else:
             self.advance()
@@ -447,7 +445,7 @@ class ScriptOutputs:
 
         `call` is a number that tells this call from all others of the present workers, and is equal on all of them.
         """
-        if not self._is_watching or not self._position.is_training():
+        if not self._is_watching:
             return act
 
         def attempt() -> T:
@@ -560,6 +558,8 @@ class ScriptOutputs:
         if self._block is not None and self._setting.spec.resume:
             old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self._warn)
         logs_with_old_rows = self._rewind_logs()
+        if self._block is not None:
+            self._subprocesses.keep_logs()
         self._setup.report_appends(self._logs.removed_bytes)
         self._links.repair()
         self._retry.succeed()

@@ -9,6 +9,7 @@ from contextlib import suppress
 from itertools import islice
 
 from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import Clash
 from orch_runtime.local.subprocess_backups import SubprocessBackups
 from orch_runtime.worker.outputs.differences import is_library_cache, listed
@@ -57,17 +58,30 @@ class SetupSubprocesses:
     def restore(self, *, also_for_others: bool = False) -> None:
         """Hand the missing and changed files to the keeper, whose next `put_back` restores them.
 
-        Set `also_for_others` before a set-up: the previous one in this slot may have died before it restored them.
+        Set `also_for_others` before a set-up, because the previous one in this slot may have died before it restored
+        them, and at the end of the main worker's set-up.
         """
         if not (self._has_begun or (also_for_others and self._backups.are_needed)):
             return
+        record = self._record
+        record.refresh()
+        # The main worker's set-up may be changing its files right now, which would look like damage.
+        leaves_changes_to_main = record.slot != MAIN and record.is_main_in_setup
         for backup, source in self._backups.damaged():
-            if source:
+            if leaves_changes_to_main and (os.path.lexists(backup.path) or backup.clash is Clash.CONTINUE):
+                with suppress(OSError):
+                    self._backups.begin(MAIN)
+            elif source:
                 self._keeper.keep(backup.path, backup.clash, copies=source == backup.copy, source=source)
             else:
-                self._record.add_loss(backup.path, _changed_ns(backup.path))
+                record.add_loss(backup.path, _changed_ns(backup.path))
         self._has_begun = False
-        self._backups.end(self._record.slot)
+        self._backups.end(record.slot)
+
+    def keep_logs(self) -> None:
+        """Back up the logs again, which the main worker may have shortened, if another worker's set-up needs that."""
+        for path in self._record.paths(Use.LOG) if self._backups.are_needed else ():
+            self._keep(path, is_new_version=True)
 
     def check_losses(self) -> None:
         """Raise OrchError if a file could not be restored, and training has not written it again since."""

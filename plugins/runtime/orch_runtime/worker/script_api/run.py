@@ -618,9 +618,8 @@ class Run:
         Raises:
             LoopError: The method is called in a pass.
         """
-        outputs = self._session.outputs
-        with outputs.for_job():
-            return self._session.gathering.once(outputs.repeatable(act, self._session.steps.next_step))
+        with self._session.outputs.for_job():
+            return self._session.gathering.once(act)
 
     def weigh(self, count: Any) -> None:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.

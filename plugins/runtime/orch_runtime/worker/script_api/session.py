@@ -159,7 +159,7 @@ class Session:
         self.mesh = loops.context.mesh
         self.generator = loops.context.generator
         self.variables = loops.variables
-        self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
+        self.gathering = Gathering(loops, self.outputs, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = False
