@@ -12,7 +12,7 @@ from torch import nn
 from orch_core.cli.main import main
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import NEWEST
-from orch_runtime.checkpoints import block_bases, damage_notes, manifests, runs, tensor_pool
+from orch_runtime.checkpoints import block_bases, block_index, damage_notes, manifests, runs, tensor_pool
 from orch_runtime.frontend.resume import checkpoint_choice
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.worker.checkpoint import cleanup
@@ -173,3 +173,34 @@ def test_a_listing_that_has_missed_the_bases_of_a_new_checkpoint_does_not_take_i
     job.run(2)
     keys = {key for key in job.store.list("") if not key.startswith(tensor_pool.POOL)}
     assert runs.RunsReader(job.store).read(keys).next.step == 2
+
+
+@pytest.fixture
+def overtaken(job, monkeypatch):
+    """Let a running job save step 3 and delete step 2 just after a command has chosen step 2."""
+    job.run(3, keep_last=3)
+    _, chosen, newest = job.names
+    manifest = job.store.get(key := f"{newest}/{manifests.MANIFEST}")
+    job.store.delete(key)
+    sections = block_index.sections
+
+    def overtake(*arguments):
+        if chosen in job.names:
+            job.store.put(key, manifest)
+            manifests.delete(job.store, chosen)
+        return sections(*arguments)
+
+    monkeypatch.setattr(block_index, "sections", overtake)
+
+
+@pytest.mark.usefixtures("overtaken")
+def test_a_listing_does_not_call_a_checkpoint_damaged_that_the_job_deletes_meanwhile(orch):
+    _, listing, errors = orch("ls", "--json")
+    assert ([(row["step"], row["damage"]) for row in json.loads(listing)], errors) == ([(1, ""), (3, "")], "")
+
+
+@pytest.mark.usefixtures("overtaken")
+def test_an_export_takes_the_newer_checkpoint_if_the_job_deletes_the_chosen_one_meanwhile(job, orch, tmp_path):
+    code, output, _ = orch("export", str(tmp_path / "model.pt"))
+    assert (code, job.names[-1] in output) == (0, True), output
+    assert torch.load(tmp_path / "model.pt")["model"]["weight"].equal(job.expected[3][0])

@@ -18,6 +18,7 @@ BEST = "best"
 RUN = re.compile(r"[0-9a-f]{11}(-|$)")
 NONE_YET = "there is no complete checkpoint yet; --job NAME shows another job's"
 VERIFIED_BYTES = 256 << 20  # a listing reads the checkpoint that a job would resume from, unless it is larger
+CHOICES = 3  # how often a command may choose a checkpoint that a running job then deletes
 
 Result = TypeVar("Result")
 
@@ -30,6 +31,8 @@ def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict
     cannot be read gets no row.
     """
     stored = _with_verified_choice(store, runs.read(store))
+    if any(entry.damage and _is_deleted(store, entry) for entry in stored.entries.values()):
+        stored = runs.read(store)
     meant = stored.meant
     if stored.next is not None and (why := frozen_loss(store, stored.entries[stored.next.names[-1]])):
         complain(why)
@@ -56,6 +59,11 @@ def _with_verified_choice(store: CheckpointStore, stored: Runs) -> Runs:
     return stored
 
 
+def _is_deleted(store: CheckpointStore, entry: Entry) -> bool:
+    """Return whether a listed checkpoint has been deleted since. Its missing files are then no sign of damage."""
+    return not manifests.whole(store.list(f"{entry.name}/"))
+
+
 def _with_damage(stored: Runs, entry: Entry, why: str) -> Runs:
     return Runs({**stored.entries, entry.name: replace(entry, damage=why)}.values(), stored.starts)
 
@@ -73,13 +81,24 @@ def read_chosen(
 
     `read` must raise MalformedMessage if the checkpoint is damaged. If `wanted` is None, the next older checkpoint is
     tried then, as at a resume. `complain` is called with a message about each checkpoint that is skipped.
+
+    If a running job deletes the checkpoint meanwhile, it has written a newer one, so the choice is made again.
     """
     stored = runs.read(store)
     entry = _choose(stored, wanted, complain)
+    choices = 1
     while True:
         try:
             return entry, read(entry)
         except MalformedMessage as error:
+            if _is_deleted(store, entry):
+                if wanted is not None or choices == CHOICES:
+                    advice = "repeat the command, or stop the job first"
+                    raise ConfigurationError(f"{entry.name} was deleted while it was read: {advice}") from error
+                choices += 1
+                stored = runs.read(store)
+                entry = _choose(stored, wanted, complain)
+                continue
             stored = _with_damage(stored, entry, str(error))
             if wanted is not None or stored.meant is None:
                 raise
