@@ -539,6 +539,7 @@ class ClusterState:
     run_key: str = ""  # `ReplicaSpec.run_key` of the leader that wrote this state; earlier releases wrote none
     handover: Handover = field(default_factory=Handover)
     round_trip_s: float = 0.0  # the longest one between a worker's host and the leader; 0: all are nearby
+    busy: tuple[WorkerId, ...] = ()  # the members that have long been in a call that holds the GIL
 
     @property
     def reached_step(self) -> GlobalStep:

@@ -3,6 +3,8 @@
 from functools import partial
 
 from orch_runtime.protocol.leader.failure_detector import STALL_S
+from tests.simulator.agent import Agent
+from tests.simulator.checks import hold
 from tests.simulator.play import Action, Play, scenario
 
 CALL_S = STALL_S + 15.0
@@ -104,3 +106,45 @@ def the_job_is_stopped_while_a_worker_is_busy(play: Play) -> None:
     _call(play, "w0.1")
     _during_the_call(play, "w0.1", 5.0, play.order("stop"))
     _stays(play, "w0.1")
+
+
+@_on_hosts()
+def the_members_learn_who_is_busy_after_training_until_its_host_freezes(play: Play) -> None:
+    """No view removes it then, so those that wait for its script must know when to give up."""
+
+    def agent() -> Agent:
+        return next(one for one in play.simulation.agents if "w0.1" in one.processes)
+
+    def is_withdrawn() -> None:
+        hold(not play.cluster_state.busy, "a member on a frozen host is not announced as busy")
+        play.reached()
+
+    play.when(play.lives("w0.1"), lambda: setattr(play.worker("w0.1").script, "saves_s", 1.0))
+    play.when(play.has_ended, play.busy("w0.1"), play.later(CALL_S, play.thaw("w0.1")))
+    play.when(
+        lambda: play.cluster_state.busy == ("w0.1",),
+        lambda: agent().freeze(),
+        play.later(5.0, is_withdrawn, lambda: agent().thaw()),
+    )
+
+
+@scenario(workers=2, shards=2, steps=3, pass_s=20.0, coordinators=1, step_timeout_s=5.0)
+def the_step_timeout_spares_a_busy_member_for_which_nobody_waits(play: Play) -> None:
+    """The other member's pass is still running when the call ends, and the new leader has only heard that one."""
+
+    def computes() -> bool:
+        return (status := play.heard("w1.1")) is not None and status.computing is not None
+
+    def is_kept() -> None:
+        if (other := play.heard("w0.1")) is not None and other.computing is not None and other.applied == -1:
+            hold("w1.1" in play.view(), "a busy member stays while nobody waits for it")
+            play.reached()
+
+    play.when(computes, play.busy("w1.1"), play.lose_leader(0.5), play.later(9.0, is_kept, play.thaw("w1.1")))
+
+
+@scenario(workers=3, steps=8, step_timeout_s=5.0)
+def the_step_timeout_holds_for_a_busy_member_for_which_a_new_view_waits(play: Play) -> None:
+    _call(play, "w1.1")
+    _during_the_call(play, "w1.1", 0.0, play.kill("w2.1"))
+    _goes_within(play, "w1.1", 8.0)

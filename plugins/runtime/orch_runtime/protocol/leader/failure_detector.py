@@ -262,6 +262,11 @@ def is_busy(worker: WorkerId, observed: Observed, now: float) -> bool:
     return is_reported and is_stale(worker, observed, now) and now < silent_at(worker, observed)
 
 
+def is_long_busy(worker: WorkerId, observed: Observed, now: float) -> bool:
+    """Return whether a worker is busy, and would have become silent otherwise."""
+    return now >= _last_status_at(worker, observed) + STALL_S and is_busy(worker, observed, now)
+
+
 def busy_too_long(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[WorkerId, float]:
     """Return the busy members that `--step-timeout` removes as silent, each with the time at which it does.
 
@@ -277,10 +282,17 @@ def busy_too_long(cluster_state: ClusterState, observed: Observed, now: float) -
     if not unjudged:
         return {}
     others = (observed.workers[w] for w in living if w in observed.workers and not is_stale(w, observed, now))
-    waiting = [one.moved_at for one in others if one.status.entered is not None or one.status.opened != view.number]
+    waiting = [one.moved_at for one in others if _waits_for_members(one.status, view)]
     if not waiting:
         return {}
     return {worker: max(_last_status_at(worker, observed), min(waiting)) + timeout_s for worker in unjudged}
+
+
+def _waits_for_members(status: WorkerStatus, view: View) -> bool:
+    """Return whether a member waits for the others in a step, or for `view` to open, instead of computing a pass."""
+    if status.computing is not None:
+        return status.in_collective or status.in_trial  # the latter while it waits for the holder of a block
+    return status.entered is not None or status.opened != view.number
 
 
 def training_unheard(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[WorkerId, float]:

@@ -32,7 +32,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_i
 from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.timeouts import slack_s
 from orch_runtime.messages.status import AgentStatus, Progress, Status, WorkerStatus
-from orch_runtime.protocol.leader import full_disks, network_distance
+from orch_runtime.protocol.leader import busy_members, full_disks, network_distance
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import (
     LARGE_JOB_SILENCE_S,
@@ -216,6 +216,7 @@ class LeaderState:
         self._again = decision.look_again_at
         new = decision.cluster_state or full_disks.noted(self.cluster_state, self.observed, wall)
         new = new or network_distance.noted(self.cluster_state, self.observed, self.now)
+        new = new or busy_members.noted(self.cluster_state, self.observed, self.now)
         recorded = self.recorded(new or self.cluster_state, wall)
         return None if recorded is self.cluster_state else recorded
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import NO_RESHARDING, Resharding
-from orch_core.contracts.ids import Step
+from orch_core.contracts.ids import Step, WorkerId
 from orch_core.contracts.rollback import Rollback
 
 WRITES_FROZEN = "@writes frozen"  # names the decision that joiners copy their frozen weights; "@": for this run only
@@ -34,6 +34,7 @@ class Instructions:
     is_preempted: bool = False  # a member leaves without having been drained, so it has little time
     runs_end: bool = False  # see `ClusterState.runs_end`
     fails_at_end: bool = False  # see `ClusterState.deferred_failure`
+    busy: tuple[WorkerId, ...] = ()  # see `busy_members`
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
@@ -55,6 +56,7 @@ class Instructions:
             is_preempted=cluster_state.view is not None
             and not all(map(cluster_state.must_leave, cluster_state.view.leaving)),
             has_leavers=any(slot.state is IncarnationState.LEAVING for slot in cluster_state.places),
+            busy=cluster_state.busy,
         )
 
 

@@ -171,7 +171,7 @@ class BlockReader:
             has_ended = stepper.ended
         if is_joiner and attempt >= JOINER_ATTEMPTS:
             raise VersionGone(f"the members no longer have version {held.version} of {held.name}")
-        if has_ended and waited_s > ABSENCE_S:
+        if has_ended and self._bridge.unexcused_s(waited_s) > ABSENCE_S:
             raise Unreachable(
                 f"all holders of a block of {held.name} have gone after the end of training: run the job again with "
                 "--resume, which runs the rest of the script from the final checkpoint"

@@ -159,7 +159,7 @@ class StateReader:
         with self._bridge as stepper:
             is_joiner = stepper.plan is None or self._place.is_fast_forwarding()
             has_ended = stepper.ended and stepper.plan is not None  # holders wait only for members
-        if has_ended and waited_s > ABSENCE_S:
+        if has_ended and self._bridge.unexcused_s(waited_s) > ABSENCE_S:
             raise Unreachable(
                 "optimizer.state_dict(): all holders of a part of the state have gone after the end of training: run "
                 "the job again with --resume, which runs the rest of the script from the final checkpoint"

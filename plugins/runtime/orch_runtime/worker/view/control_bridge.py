@@ -10,6 +10,7 @@ the state and the results of steps. These are typical calls::
 """
 
 import dataclasses
+import math
 import queue
 import threading
 import time
@@ -191,6 +192,8 @@ class ControlBridge:
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
         self.has_leavers = False  # this and `fails_at_end`: see `Instructions`
         self.fails_at_end = False
+        self.busy: Collection[WorkerId] = ()  # see `Instructions`
+        self._busy_until = -math.inf  # when `busy` last had a member
         self.decided: Mapping[str, str] = {}  # the decisions in the newest cluster state
         self._stepper = Stepper(shards, work=StepProgress(balances_by_speed=balances_by_speed))
         self._reshardings = reshardings  # the reshardings that `--shards` plans
@@ -538,6 +541,9 @@ class ControlBridge:
         )
         self.has_leavers = instructions.has_leavers
         self.fails_at_end = instructions.fails_at_end
+        if self.busy:
+            self._busy_until = time.monotonic()
+        self.busy = instructions.busy
         if instructions.writes_frozen:
             self.own_tensors.must_copy.set()
         if instructions.failure is not None:
@@ -546,6 +552,10 @@ class ControlBridge:
             if self._job_runs is None or (job_runs and self._status.announcement is None):
                 self._job_runs = job_runs
             stepper.requests.set_instructions(instructions)
+
+    def unexcused_s(self, waited_s: float) -> float:
+        """Return how much of a wait for other members, which has lasted `waited_s`, no busy member can explain."""
+        return 0.0 if self.busy else min(waited_s, time.monotonic() - self._busy_until)
 
     def read(self) -> Reading:
         with self._changed:

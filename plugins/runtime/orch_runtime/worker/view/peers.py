@@ -62,7 +62,7 @@ from orch_runtime.worker.view.greetings import (
     read_frame,
 )
 from orch_runtime.worker.view.reachability import ANSWER, SLOW_ANSWER_S, ReachabilityProbe
-from orch_runtime.worker.view.request_links import PeerBusy, RequestLinks
+from orch_runtime.worker.view.request_links import RequestLinks
 from orch_runtime.worker.view.state_sender import StateSender
 
 LOOK_UP_AGAIN_S = 0.2  # after a peer's name was unknown
@@ -171,8 +171,6 @@ class Peers:
                 is_unanswered = isinstance(error, TimeoutError) or is_silent(error)
                 if is_unanswered and not accepted and timeout_s >= SLOW_ANSWER_S:
                     self._listener.broken(view, peer.worker, True)
-                if accepted and isinstance(error, TimeoutError) and not is_silent(error):
-                    raise PeerBusy(f"{peer.worker} has not answered for {timeout_s:g} s") from error
                 raise
 
         def dial(peer: ViewMember, timeout_s: float) -> socket.socket:

@@ -27,10 +27,6 @@ LINK_ERRORS = (OSError, EOFError, MalformedMessage, ConfigurationError)
 logger = logging.getLogger(__name__)
 
 
-class PeerBusy(TimeoutError):
-    """The error for a worker that does not answer although its host has accepted the connection."""
-
-
 class _Connection:
     """A non-blocking socket that sends and receives messages made of a header and tensors.
 

@@ -8,15 +8,15 @@ from collections import deque
 from collections.abc import Iterable
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.timeouts import scaled
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.leader.failure_detector import STALL_S
 from orch_runtime.worker.view.control_bridge import ControlBridge
-from orch_runtime.worker.view.request_links import PeerBusy
 
 HAS_ENDED = "has-ended"  # the question to which a worker answers whether its script has ended
 POLL_S = 0.1
 ANSWER_S = 5.0
-ABSENCE_S = scaled(60.0)  # after training, a member that cannot be reached for this long counts as gone
+#: After training, a member that cannot be reached for this long counts as gone. A busy one is announced earlier.
+ABSENCE_S = 2 * STALL_S
 
 
 def await_scripts(bridge: ControlBridge, workers: Iterable[WorkerId]) -> None:
@@ -36,7 +36,7 @@ def await_scripts(bridge: ControlBridge, workers: Iterable[WorkerId]) -> None:
         answer = bridge.request_links.ask({worker: Blob({"question": HAS_ENDED})}, ANSWER_S)[worker]
         if isinstance(answer, ConnectionRefusedError) or (isinstance(answer, Blob) and answer.header):
             continue
-        if isinstance(answer, Blob | PeerBusy):  # a call that holds the GIL may take any time
+        if isinstance(answer, Blob) or worker in bridge.busy:  # a call that holds the GIL may take any time
             silent_since.pop(worker, None)
             pending.append(worker)
         elif time.monotonic() < silent_since.setdefault(worker, asked_at) + ABSENCE_S:
