@@ -64,7 +64,7 @@ class Job:
         )
         self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
         if is_killed:
-            outputs.stop = outputs.retry_setup = lambda *_, **__: None
+            outputs.stop = outputs.attempts.retry_setup = lambda *_, **__: None
         with outputs.watched():
             if is_adapted:
                 outputs.declare_adapted()
@@ -337,10 +337,10 @@ def test_a_script_that_fails_because_its_output_exists_is_restarted_with_that_ou
 def test_a_script_that_fails_at_startup_is_retried_once_and_later_starts_see_the_real_clock_and_files(trained):
     for error in (Restarted, ZeroDivisionError):
         with pytest.raises(error), trained.worker() as outputs:
-            assert not outputs.has_real_clock
+            assert not outputs.attempts.has_real_clock
             raise ZeroDivisionError
     with trained.worker() as outputs:
-        assert outputs.has_real_clock and os.listdir("out")
+        assert outputs.attempts.has_real_clock and os.listdir("out")
         trained.train()
 
 
@@ -621,7 +621,7 @@ def test_a_script_that_loads_its_own_checkpoint_at_startup_is_restarted_with_tha
         assert (os.listdir("out"), os.path.exists("out/model.pt")) == (["log"], False)
         with pytest.raises(FileNotFoundError):
             exec(load)
-        assert (read("out/log"), outputs.checkpoints_read) == ("header\n1\n", "")
+        assert (read("out/log"), outputs.attempts.checkpoints_read) == ("header\n1\n", "")
         trained.train()
         assert torch.load("out/model.pt") == "trained"
 
@@ -631,7 +631,7 @@ def test_orch_stops_hiding_a_scripts_own_checkpoint_file_if_the_restarted_script
         with pytest.raises(Restarted), trained.worker():
             torch.load("out/model.pt")
     with trained.worker() as outputs:
-        assert (torch.load("out/model.pt"), outputs.checkpoints_read) == ("trained", "out/model.pt")
+        assert (torch.load("out/model.pt"), outputs.attempts.checkpoints_read) == ("trained", "out/model.pt")
         trained.train()
 
 
@@ -641,7 +641,7 @@ def test_a_restarted_script_can_still_load_its_own_checkpoint_file_if_that_file_
         job.train()
         torch.save("newer", "last.pt")
     with job.worker() as outputs:
-        assert (torch.load("last.pt"), outputs.checkpoints_read) == ("newer", "last.pt")
+        assert (torch.load("last.pt"), outputs.attempts.checkpoints_read) == ("newer", "last.pt")
         job.train()
 
 
@@ -659,7 +659,7 @@ def test_a_restarted_script_that_calls_orch_directly_may_load_a_checkpoint_file_
         job.train()
         torch.save(0.9, "best.pt")
     with job.worker(is_adapted=False) as outputs:
-        assert (torch.load("best.pt"), outputs.checkpoints_read) == (0.9, "best.pt")
+        assert (torch.load("best.pt"), outputs.attempts.checkpoints_read) == (0.9, "best.pt")
         job.train()
 
 
@@ -672,8 +672,8 @@ def test_orch_stops_hiding_a_file_saved_by_the_script_if_the_script_still_mismat
     for _ in range(3):
         with suppress(Restarted), job.worker(is_adapted=False) as outputs:
             seen.append(os.path.exists("best.pt") and torch.load("best.pt"))
-            seen.append(outputs.blame_checkpoints("trains for 5 epochs instead of 3"))
-            outputs.report_hidden_checkpoints()
+            seen.append(outputs.attempts.blame_checkpoints("trains for 5 epochs instead of 3"))
+            outputs.attempts.report_hidden_checkpoints()
             job.train()
     assert (seen, job.warnings) == ([0.9, False, 0.9, False], [])
 

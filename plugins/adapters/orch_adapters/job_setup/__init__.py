@@ -22,7 +22,7 @@ def install_setup(after_import: Callable[[str, Callable[[], object]], None]) -> 
     continues its predecessor's MLflow or W&B run.
     """
     session = adapter_session()
-    session.outputs.may_be_adapted = not session.uses_own_api
+    session.outputs.attempts.may_be_adapted = not session.uses_own_api
     timestamps.install()
     after_import("mlflow.tracking.client", mlflow_runs.install)
     after_import("wandb", wandb_runs.install)

@@ -105,9 +105,9 @@ def avoid_own_checkpoint(path: Any) -> None:
     session = session_in_setup()
     if not path or session is None or not session.decisions.get(SETUP_END):
         return
-    if session.outputs.is_output(str(path)):
-        session.outputs.retry_setup(f"it would resume from {path}")
-    session.outputs.note_resume(str(path))  # the script names that checkpoint, although it cannot see it
+    if session.outputs.attempts.is_output(str(path)):
+        session.outputs.attempts.retry_setup(f"it would resume from {path}")
+    session.outputs.attempts.note_resume(str(path))  # the script names that checkpoint, although it cannot see it
 
 
 def _lasting(session: AdapterSession, name: str, text: str) -> str:

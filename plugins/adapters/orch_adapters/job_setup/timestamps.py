@@ -59,7 +59,7 @@ def _strftime(plain: Callable[..., str], pattern: str, *when: Any) -> str:
     if session.step and not session.decisions.get(SETUP_END):  # the job trains without an adapter
         return text
     label = f"time {re.sub('[0-9]{6}', '%f', pattern)}"  # `datetime` has filled in the microseconds
-    if not session.outputs.has_real_clock:
+    if not session.outputs.attempts.has_real_clock:
         text = session.decisions.decide_for_run(name_in_run(label), text)
     formatted.append((text, session.decisions.decide(name_here(label), text) if session.is_main else text))
     return text

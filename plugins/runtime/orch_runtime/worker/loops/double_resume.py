@@ -8,7 +8,7 @@ If the script's epochs or batches are not the ones that the job expects, the scr
 """
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
+from orch_runtime.worker.outputs.setup_attempts import SetupAttempts
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.resume import loaded_options
 from orch_runtime.worker.step.step_driver import StepDriver
@@ -22,16 +22,16 @@ class DoubleResume:
     Such a script would skip the finished epochs or batches a second time, and so miss some training.
     """
 
-    def __init__(self, steps: StepDriver, outputs: ScriptOutputs) -> None:
+    def __init__(self, steps: StepDriver, attempts: SetupAttempts) -> None:
         self._steps = steps
-        self._outputs = outputs
+        self._attempts = attempts
         self._is_checking = False  # the job's state has arrived, and this worker has not begun a step
         self._has_begun_batches = False  # in the present epoch
 
     def end_setup(self) -> None:
         """Note that the script has reached its loop over epochs."""
-        self._outputs.reach_loops()
-        loaded_options.end(are_from_own_checkpoint=self._outputs.may_have_read_checkpoints)
+        self._attempts.reach_loops()
+        loaded_options.end(are_from_own_checkpoint=self._attempts.may_have_read_checkpoints)
 
     def check_epochs(self, epochs: int, limit: int | None) -> None:
         """Check that the script has not changed the training settings by loading a checkpoint of its own.
@@ -44,7 +44,7 @@ class DoubleResume:
             return
         self._is_checking = True
         if edits := self._steps.starting_point.edited_options:
-            self._outputs.blame_checkpoints(edits)  # a deliberate edit must work, so this one is never refused
+            self._attempts.blame_checkpoints(edits)  # a deliberate edit must work, so this one is never refused
         if max(job.epochs, epochs) < UNCOUNTED:
             self._compare_length("epochs", epochs, job.epochs)
         if job.limit is not None and limit is not None:
@@ -54,7 +54,7 @@ class DoubleResume:
         change = f"trains for {now} {unit} instead of {before}"
         if now < before:
             self.refuse(change)
-        elif now > before and self._outputs.blame_checkpoints(change):  # users often extend a training on purpose
+        elif now > before and self._attempts.blame_checkpoints(change):  # users often extend a training on purpose
             result_warnings.warn(self._described(change))
 
     def check_batches(self, samples: int) -> None:
@@ -85,7 +85,7 @@ class DoubleResume:
 
         Nothing happens if the script has loaded no such checkpoint, or has already begun to train.
         """
-        if self._is_checking and self._outputs.blame_checkpoints(departure):
+        if self._is_checking and self._attempts.blame_checkpoints(departure):
             raise ConfigurationError(
                 f"{self._described(departure)}, although orch already continues at step {self._steps.global_step}. "
                 f"Resume the job without the script's own resume, for example by moving that checkpoint away, or start "
@@ -93,7 +93,7 @@ class DoubleResume:
             )
 
     def _described(self, departure: str) -> str:
-        return f"the script has read its own checkpoint {self._outputs.checkpoints_read}, and {departure}"
+        return f"the script has read its own checkpoint {self._attempts.checkpoints_read}, and {departure}"
 
     def end(self) -> None:
         """Stop checking whether a resumed script skips batches because it has also loaded a checkpoint of its own.
@@ -102,4 +102,4 @@ class DoubleResume:
         """
         if self._is_checking:
             self._is_checking = False
-            self._outputs.report_hidden_checkpoints()
+            self._attempts.report_hidden_checkpoints()

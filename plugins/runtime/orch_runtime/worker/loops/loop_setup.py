@@ -127,7 +127,7 @@ class LoopSetup:
             self._pass,
             partial_values,
             PortMistakes(result_warnings.warn, decisions.decide_for_run),
-            DoubleResume(steps, outputs),
+            DoubleResume(steps, outputs.attempts),
             KeptVariables(self.variables),
             MainCode(setting, bridge, steps, self.position, outputs),
             Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),

@@ -7,6 +7,7 @@ script before its training loop, and the *main worker* is `w0`. :mod:`.script_ou
 * :mod:`.training_writes` records which files the script writes during and after training.
 * :mod:`.repeated_setup` backs up those files before a new worker's set-up deletes or overwrites them.
 * :mod:`.setup_links` restores or names a symbolic link that another run of the set-up has redirected.
+* :mod:`.setup_attempts` decides whether a set-up runs once more, and which of those files it then sees.
 * :mod:`.setup_retry` retries a set-up that fails because output files exist. :mod:`.hidden_paths` then hides them.
 * :mod:`.own_checkpoints` keeps a set-up from loading checkpoints that the script has saved itself.
 * :mod:`.interrupted_block` decides whether it is safe to repeat the code in which the main worker has died.

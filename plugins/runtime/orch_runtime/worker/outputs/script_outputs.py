@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 import threading
 import time
 import traceback
@@ -27,10 +26,9 @@ from orch_runtime.worker.outputs.main_progress import MainProgress
 from orch_runtime.worker.outputs.once_appends import OnceAppends
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
-from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+from orch_runtime.worker.outputs.setup_attempts import SetupAttempts
 from orch_runtime.worker.outputs.setup_links import SetupLinks
-from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.process.settings import WorkerSettings
@@ -59,8 +57,7 @@ class ScriptOutputs:
         restart: A function that ends this process, so that the agent starts a replacement.
 
     Attributes:
-        may_be_adapted: Whether the script seems to train through a framework such as Lightning. That is assumed if it
-            has imported one and has not called ``orch.init()``.
+        attempts: Decides which of the job's files the set-up sees, and whether it runs once more.
         main_progress: The main worker's record of its way through the loop. It is None in all other processes.
         is_fast_forwarding: Returns whether the script is still on its way to the point at which the job continues.
     """
@@ -75,8 +72,7 @@ class ScriptOutputs:
         self._setting = setting
         self._position = position
         self._report = warn
-        self._restart = restart
-        self.may_be_adapted = False
+        self.attempts = SetupAttempts(setting, position, self._is_own, self._warn, self.stop, restart)
         self.main_progress: MainProgress | None = None
         self.is_fast_forwarding = position.is_fast_forwarding
         self._is_watching = False
@@ -103,11 +99,11 @@ class ScriptOutputs:
                 yield
             except (Exception, SystemExit) as error:
                 if os.getpid() == process and not isinstance(error, OrchError):
-                    self.retry_setup(traceback.format_exception_only(error)[0].strip())
+                    self.attempts.retry_setup(traceback.format_exception_only(error)[0].strip())
                     self._explain(error)
                 raise
             else:
-                self.retry_setup("the script has ended without training", only_if_trained=True)
+                self.attempts.retry_setup("the script has ended without training", only_if_trained=True)
                 if os.getpid() == process and self._is_watching:
                     with unobserved():
                         self._subprocesses.check_losses()
@@ -152,13 +148,7 @@ class ScriptOutputs:
         self._training = TrainingWrites(
             record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn
         )
-        attempts = f"{run} {setting.generation}"
-        self._retry = SetupRetry(folder / f"retry-{name}", attempts)
-        self._checkpoints = OwnCheckpoints(folder / f"checkpoints-{slot}", attempts, record, self._is_scripts_output)
-        if self._retry.remedy is Remedy.HIDE_OUTPUT:
-            self._setup.hide(self._setup.hideable(self._retry.error))
-        elif self._checkpoints.is_hiding:
-            self._setup.hide_where(self._checkpoints.is_hideable)
+        self.attempts.start(folder, name, record, self._setup)
         self._is_watching = True
 
     @unobserved()
@@ -183,6 +173,7 @@ class ScriptOutputs:
                 self._record.add_pause("/", time.time() + CLOCK_LAG_S)
             self._keeper.put_back()
             self._report_writers()
+        self.attempts.stop()
         self._is_watching = False
 
     def _warn(self, text: str) -> None:
@@ -207,19 +198,7 @@ class ScriptOutputs:
         if hint := contested_paths.hint(error, self._last_event, self._record):
             error.add_note(hint)
 
-    def _is_scripts_output(self, path: str) -> bool:
-        return not self._is_own(path) and self._setup.is_output(path)
-
     # ---------------------------------------------------------------- the set-up
-
-    @property
-    def has_real_clock(self) -> bool:
-        """Whether the script should get the real time when it formats timestamps before training.
-
-        Normally it gets the job's start time, so that all workers choose the same file names. orch switches to the real
-        time after the script has failed at startup, because the cause may be that such a name already exists.
-        """
-        return self._is_watching and self._retry.remedy is Remedy.REAL_CLOCK
 
     def declare_adapted(self) -> None:
         if self._is_watching:
@@ -253,126 +232,14 @@ class ScriptOutputs:
             self._setup.barriers += 1
 
     @unobserved()
-    def is_output(self, path: str) -> bool:
-        """Return whether `path` was written during this job's training.
-
-        The result is always False in a process that hides the job's output files from its script, or that does not
-        observe file operations.
-        """
-        is_visible = self._is_watching and self._retry.remedy is not Remedy.HIDE_OUTPUT
-        return is_visible and self._setup.is_output(os.path.realpath(path))
-
-    @unobserved()
     def put_back(self) -> None:
         """Restore the output files that the script has deleted or overwritten on its way to the training loop."""
         if self._is_watching and self._is_in_setup:
             self._setup.put_back()
 
-    @unobserved()
-    def retry_setup(self, error: str, *, only_if_trained: bool = False) -> None:
-        """Restart this worker after its script has failed before training, if a change of visible files may help.
-
-        If existing output files of this job may have caused the failure, they are hidden from the next process. If
-        instead orch has been hiding the script's checkpoints, the next process will see them again. In both cases this
-        process ends. Otherwise the method returns normally.
-        """
-        if not (self._is_watching and self._is_in_setup):
-            return
-        is_adapted = self._record.is_adapted or (self.may_be_adapted and not only_if_trained)
-        if is_adapted and (paths := self._setup.hideable(error)) and self._retry.fail(error):
-            reason = f"has stopped, perhaps because of this job's own files ({error})"
-            self._repeat_setup(reason, f"will not see {listed(paths)}")
-        if self._checkpoints.stop_hiding_permanently():
-            self._retry.succeed()
-            self._repeat_setup(f"has stopped without the script's own checkpoints ({error})", "will see them")
-
-    def _repeat_setup(self, reason: str, remedy: str) -> NoReturn:
-        self.stop()
-        text = f"the set-up of {self._setting.worker} {reason}"
-        print(f"orch: {text}. It runs once more, and {remedy}", file=sys.stderr, flush=True)
-        self._restart(text)
-
-    @property
-    def checkpoints_read(self) -> str:
-        """The checkpoint files that the script has saved itself and has loaded before training, as text for a message.
-
-        The text is empty if there are none.
-        """
-        return listed(self._checkpoints.read) if self._is_watching else ""
-
-    @unobserved()
-    def note_resume(self, path: str) -> None:
-        """Record that the script asks its framework, such as Lightning, to resume from the checkpoint `path`.
-
-        If the script has saved that checkpoint itself, orch treats this as if the script had opened the file.
-        """
-        if self._is_watching and self._is_scripts_output(resolved := os.path.realpath(path)):
-            self._checkpoints.read.add(resolved)
-
-    @property
-    def may_have_read_checkpoints(self) -> bool:
-        """Whether the script may have loaded a checkpoint that it saved itself, before its training loop.
-
-        If orch is not observing file operations, it cannot rule that out, so the value is True.
-        """
-        return not self._is_watching or bool(self._checkpoints.read)
-
-    @unobserved()
-    def blame_checkpoints(self, departure: str) -> bool:
-        """Return whether loading its own checkpoint may explain why the script is at the wrong epoch or step.
-
-        `departure` is a text that says how the script's position differs from the job's.
-
-        This method may restart the worker instead of returning. Where possible, it first restarts it with the
-        checkpoint files hidden. If the new process shows the same mismatch, the files were not the cause, and the
-        worker is restarted once more with the files visible.
-        """
-        if not self._is_watching:
-            return False
-        checkpoints = self._checkpoints
-        if checkpoints.rule_out_as_cause(departure):
-            self._repeat_setup("does the same without the script's own checkpoints", "will see them")
-        if not checkpoints.read or checkpoints.is_ruled_out_as_cause(departure):
-            return False
-        self._avoid_checkpoints(departure)
-        return True
-
-    def _avoid_checkpoints(self, departure: str = "") -> None:
-        if self._checkpoints.hide(departure):
-            reason = f"reads {self.checkpoints_read}, which this job has written, although orch resumes the job itself"
-            self._repeat_setup(reason, "will not see the script's own checkpoints")
-
-    def report_hidden_checkpoints(self) -> None:
-        """Warn if orch has hidden the script's own checkpoint files, to keep it from resuming by itself.
-
-        The script may then lack values that only those files hold, such as its best score. A script that uses a
-        framework such as Lightning gets no warning, because orch restores all variables of such a script.
-        """
-        if self._is_watching and self._checkpoints.is_hiding and not self._record.is_adapted:
-            self._warn(
-                f"the set-up does not see {self._checkpoints.hidden_files} any more, because orch resumes the job "
-                f"itself: give run.keep() whatever else the script has restored from there, such as its best score"
-            )
-
-    def reach_loops(self) -> None:
-        """Let the script see the checkpoint files that it saved itself, now that it has reached its training loop.
-
-        They may have been hidden to keep the script from resuming by itself, but the loop may need them.
-        """
-        if self._is_watching and self._retry.remedy is not Remedy.HIDE_OUTPUT:
-            self._setup.stop_hiding()
-
     def _before_subprocess(self) -> None:
         if self._is_watching and self._is_in_setup and not self._position.has_reached_loops():
             self._subprocesses.before_subprocess()
-
-    def _watch_checkpoints(self, event: FileEvent) -> None:
-        if event.operation in (Operation.TRUNCATE, Operation.RENAME):
-            self._checkpoints.note_write(event.path)
-        elif event.operation is Operation.READ and not self._is_own(event.path):
-            is_binary_output = self._checkpoints.note_read(event.path)
-            if is_binary_output and self._record.is_adapted and self._position.continues_job():
-                self._avoid_checkpoints()
 
     # ---------------------------------------------------------------- training
 
@@ -562,7 +429,7 @@ class ScriptOutputs:
             self._subprocesses.keep_logs()
         self._setup.report_appends(self._logs.removed_bytes)
         self._links.repair()
-        self._retry.succeed()
+        self.attempts.succeed()
         self._record.add_training()
         self._is_in_setup = False
         self._training.begin()
@@ -603,13 +470,13 @@ class ScriptOutputs:
         if self._is_in_setup and is_script and self._position.is_training() and not self._position.is_fast_forwarding():
             self._end_setup()
         if self._is_in_setup:
-            is_first_try = self._joins_others and is_script and not self._retry.remedy
+            is_first_try = self._joins_others and is_script and self.attempts.is_first
             if is_first_try and event.operation is Operation.REMOVE and self._setup.is_output(path):
-                self.retry_setup(f"it would delete {shown(path)}, which other workers may be using")
+                self.attempts.retry_setup(f"it would delete {shown(path)}, which other workers may be using")
             self._setup.observe(event)
             self._links.observe(event)
             if not self._position.has_reached_loops():
-                self._watch_checkpoints(event)
+                self.attempts.watch_checkpoints(event)
         elif not differences.is_library_cache(self._record, path):
             if is_script and self._block is not None:
                 if self._block.present is None and not self._position.is_training():
@@ -631,7 +498,7 @@ class ScriptOutputs:
     def _protect_checkpoint(self, path: str) -> None:
         """Keep a starting script from deleting orch's checkpoints, which other workers may be reading."""
         if is_within(path, self._store) and path.endswith((".json", ".safetensors")) and self._record.has_trained:
-            self.retry_setup(text := f"it deletes {shown(self._store)}, which has the job's checkpoints")
+            self.attempts.retry_setup(text := f"it deletes {shown(self._store)}, which has the job's checkpoints")
             raise ConfigurationError(
                 f"the script's set-up cannot run again, because {text}: choose another --checkpoint"
             )

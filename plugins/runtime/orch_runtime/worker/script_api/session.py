@@ -207,7 +207,7 @@ class Session:
             self.warn_once(version_checks.check_versions())
             self._begun = True
             self.uses_own_api = seeds
-            self.outputs.may_be_adapted = not seeds
+            self.outputs.attempts.may_be_adapted = not seeds
             source = _source()
             self._run_metadata["source"] = None if source is None else manifests.digest(source)
             if re.search(rb"\.(is_main\b|once\()", source or b""):
