@@ -182,3 +182,28 @@ def test_the_resume_of_a_job_that_was_stopped_without_its_main_worker_makes_up_f
     assert not (tmp_path / "1.pt").exists()
     ended = run_job(tmp_path, "--resume", **parts | {"setup": ""})
     assert (ended.code, rows(tmp_path), saved_steps(tmp_path)) == (0, EPOCH_ROWS, [4, 8, 12]), ended.output
+
+
+HALF_SAVE = """
+if run.is_main:
+    if run.step == 8 and not os.path.exists("died"):
+        open("died", "w").close()
+        with open("best.pt", "wb", buffering=0) as file:
+            file.write(b"PK\\3\\4")
+            os.kill(os.getpid(), signal.SIGKILL)
+    torch.save(run.step, "best.pt")
+"""
+
+
+def test_a_model_that_the_main_worker_was_overwriting_at_its_death_is_whole_for_the_next_setup(tmp_path):
+    setup = "if run.is_main and os.path.exists('died') and not os.path.exists('rows'): row(torch.load('best.pt'))"
+    ended = run_job(tmp_path, setup=setup, after_epoch=HALF_SAVE)
+    assert ended.code == 0, ended.output
+    assert (rows(tmp_path), torch.load(tmp_path / "best.pt")) == (["4"], 12)
+
+
+def test_a_job_that_ends_without_a_new_main_worker_leaves_the_last_whole_model(tmp_path):
+    ended = run_job(tmp_path, "--max-restarts", "0", after_epoch=HALF_SAVE)
+    assert ended.code != 0
+    assert "died while it wrote best.pt, so orch has put the earlier version back" in ended.output, ended.output
+    assert torch.load(tmp_path / "best.pt") == 4

@@ -1065,3 +1065,44 @@ def test_an_error_that_another_workers_use_of_the_path_explains_names_a_remedy(j
         fail()
     notes = getattr(raised.value, "__notes__", [])
     assert [remedy in note and "every worker runs" in note for note in notes] == ([True] if remedy else [])
+
+
+def cut_off_save(path):
+    with open(path, "wb") as file:
+        file.write(b"PK\3\4 and no more")
+
+
+def test_a_new_main_worker_undoes_a_save_that_was_cut_off(trained):
+    os.chmod("out/model.pt", 0o640)
+    for name in ("model", "next"):
+        with trained.worker(is_killed=True):
+            trained.train()
+            cut_off_save(f"out/{name}.pt")
+            assert os.stat("out/model.pt").st_mode & 0o777 == 0o640
+        with trained.worker():
+            assert sorted(os.listdir("out")) == ["log", "model.pt"]
+            trained.train()
+        assert torch.load("out/model.pt") == "trained"
+
+
+@pytest.mark.parametrize("save", ["torch.save('newer', 'out/model.pt')", "Path('out/model.pt').write_text('newer')"])
+def test_a_save_that_was_complete_at_the_main_workers_death_stays(trained, save):
+    with trained.worker(is_killed=True):
+        trained.train()
+        eval(save)
+        saved = Path("out/model.pt").read_bytes()
+    with trained.worker():
+        trained.train()
+    assert Path("out/model.pt").read_bytes() == saved
+    assert not glob.glob(".orch/job/outputs/saving*")
+
+
+def test_a_save_still_changes_every_name_of_the_file_and_a_truncation_keeps_its_start(trained):
+    with trained.worker():
+        trained.train()
+        os.truncate("out/model.pt", 2)
+        assert read("out/model.pt") == "PK"
+        torch.save("older", "out/model.pt")
+        os.link("out/model.pt", "alias.pt")
+        torch.save("newer", "out/model.pt")
+        assert torch.load("alias.pt") == "newer"

@@ -57,6 +57,7 @@ from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.local.subprocess_backups import SubprocessBackups
+from orch_runtime.local.unfinished_save import UnfinishedSave
 from orch_runtime.messages.status import Offer, Progress
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol import step_costs
@@ -553,10 +554,14 @@ class Agent:
 
         A new worker runs the script from the top, and the code before the training loop may remove existing output
         files. orch keeps these files in order to put them back. If a worker was interrupted before they were put back,
-        this method restores them. If the job has ended, it also deletes the symlinks that orch has created for outputs.
+        this method restores them, and likewise a model whose next version was cut off. If the job has ended, it also
+        deletes the symlinks that orch has created for outputs.
         """
         folder = outputs_folder(self._folder.path, self._code.spec.name)
         cluster_state = self._leader_connection.cluster_state
+        save = UnfinishedSave(folder, self._folder.path)
+        if (path := save.path(of_any_host=False)) and (text := save.repair(path)):
+            self.announce(text)
         kept = KeptFiles(folder)
         if cluster_state is None or cluster_state.status.final:  # otherwise a set-up on another host may be running
             SubprocessBackups(folder).hand_over(kept, owner=f"{self._folder.path}/")

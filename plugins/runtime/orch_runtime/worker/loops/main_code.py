@@ -170,6 +170,9 @@ class MainCode:
         self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint", paused=True)
         self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
         self._bridge.clear_activity()
+        if self._bridge.news.is_stopped and not self._bridge.fails_at_end:
+            text = f"the main worker's code after step {point.step} is incomplete; a resume runs it again"
+            print(f"orch: {text}", file=sys.stderr, flush=True)
         progress.freeze(reached)
 
     def _incomplete_from(self, progress: MainProgress) -> Reached | None:

@@ -74,6 +74,11 @@ def main_only_files(record: OutputRecord, use: Use) -> list[str]:
     return [path for path in record.paths(use, MAIN) if _writers(record, path) == [MAIN] and size_of(path)]
 
 
+def has_other_writers(record: OutputRecord, path: str) -> bool:
+    """Return whether the script writes `path` on a worker besides the main one, outside of ``run.once``."""
+    return path in record.uses and any(slot != MAIN for slot in _writers(record, path))
+
+
 def of_several_writers(record: OutputRecord) -> Iterator[str]:
     """Yield warnings about output that may be duplicated because the script writes it on several workers.
 

@@ -47,6 +47,7 @@ class FileEvent(NamedTuple):
         source: The old path, if the operation is a rename.
         is_descriptor: Whether the file is opened with `os.open`, which suggests a library's lock or temporary file.
         link_target: The target of the symbolic link, if the operation creates one.
+        starts_anew: Whether the file is opened with a mode such as "w", so that nothing of its content remains.
     """
 
     operation: Operation
@@ -55,6 +56,7 @@ class FileEvent(NamedTuple):
     source: str = ""
     is_descriptor: bool = False
     link_target: str = ""
+    starts_anew: bool = False
 
 
 # For each audit event: its operation, and the positions of its path and of that path's directory descriptor.
@@ -175,7 +177,9 @@ def _event_of(name: str, args: tuple[Any, ...]) -> FileEvent:
             return FileEvent(Operation.READ, given)
         operation = Operation.TRUNCATE if flags & os.O_TRUNC else Operation.APPEND if flags & os.O_APPEND else operation
     if folder_at is None:
-        return FileEvent(operation, os.path.realpath(path), given, is_descriptor=args[1] is None)
+        is_descriptor = args[1] is None
+        starts_anew = name == "open" and operation is Operation.TRUNCATE and not is_descriptor
+        return FileEvent(operation, os.path.realpath(path), given, is_descriptor=is_descriptor, starts_anew=starts_anew)
     source = located(_path(args[0], args[2])) if operation is Operation.RENAME else ""
     link_target = os.fsdecode(args[0]) if name == "os.symlink" else ""
     return FileEvent(operation, located(path), given, source, link_target=link_target)

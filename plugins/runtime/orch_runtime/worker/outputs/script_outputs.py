@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import threading
 import time
 import traceback
@@ -15,6 +16,7 @@ from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.local.subprocess_backups import SubprocessBackups
+from orch_runtime.local.unfinished_save import UnfinishedSave
 from orch_runtime.worker.outputs import contested_paths, differences, old_stops
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
@@ -125,6 +127,9 @@ class ScriptOutputs:
         self._record = record = OutputRecord(folder, name, run, resumes=bool(spec.resume))
         record.forget_other_runs()
         record.refresh()
+        self._save = UnfinishedSave(folder, job_folder)
+        if name == MAIN:
+            self._repair_save()
         self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
         self._keeper.adopt(from_all=False)
         self._subprocesses = SetupSubprocesses(SubprocessBackups(folder), record, self._keeper, self._is_precious)
@@ -150,6 +155,19 @@ class ScriptOutputs:
         )
         self.attempts.start(folder, name, record, self._setup)
         self._is_watching = True
+
+    def _repair_save(self) -> None:
+        """Undo a save that the previous main worker has left incomplete, before the set-up can load it."""
+        path = self._save.path(of_any_host=True)
+        if not path or differences.has_other_writers(self._record, path):
+            self._save.discard()
+        elif text := self._save.repair(path):
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+    def _begin_save(self, path: str) -> None:
+        self._record.refresh()
+        if not differences.has_other_writers(self._record, path):  # they may be writing the file at this moment
+            self._save.begin(path)
 
     @unobserved()
     def stop(self) -> None:
@@ -482,6 +500,8 @@ class ScriptOutputs:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
+                if event.starts_anew:
+                    self._begin_save(path)
             if is_script and self.main_progress is not None and self._position.is_training():
                 self.main_progress.observe(event)
             if is_script and self._once is not None and event.operation is Operation.APPEND:
@@ -507,6 +527,7 @@ class ScriptOutputs:
         if self._is_watching and not self._is_in_setup:
             self._training.flush()
             with unobserved():
+                self._save.end()
                 self._subprocesses.keep_written()
 
     def _report_writers(self) -> None:
