@@ -3,7 +3,9 @@
 import errno
 import os
 import secrets
+import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -70,8 +72,28 @@ def is_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
+def copy_permissions(old: Path, new: Path) -> None:
+    """Give a file that is about to replace another the same readers: its group, mode and access control list.
+
+    Nothing happens if the old file does not exist, or the file system has no permissions.
+
+    Args:
+        old: The file that will be replaced.
+        new: The file that will take its place.
+    """
+    with suppress(OSError):  # only members may give a file to a group
+        os.chown(new, -1, old.stat().st_gid)
+    with suppress(OSError):
+        shutil.copystat(old, new)
+        os.utime(new)
+
+
 def write_atomically(
-    path: Path, content: bytes | Callable[[IO[bytes]], object], *, mode: int = 0o666, temporary: Path | None = None
+    path: Path,
+    content: bytes | Callable[[IO[bytes]], object],
+    *,
+    mode: int | None = None,
+    temporary: Path | None = None,
 ) -> None:
     """Replace the file at `path` atomically and durably: after a power failure it has its old or its new contents.
 
@@ -80,7 +102,7 @@ def write_atomically(
     Args:
         path: The file to write.
         content: The bytes to write, or a function that writes them to the open file.
-        mode: The permissions of the new file, before the umask.
+        mode: The permissions of the new file, before the umask. By default, it gets those of the file that it replaces.
         temporary: The temporary file, in the same folder. By default each call uses a name that is unique even among
             hosts that share the folder, and the file stays behind if the process is killed. A fixed path is overwritten
             by the next writer, but allows only one writer at a time.
@@ -93,12 +115,17 @@ def write_atomically(
             _write(file, content)
         return
     temporary = temporary or path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
+    inherits = mode is None and path.exists()
+    if mode is None:
+        mode = 0o600 if inherits else 0o666
     try:
         handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
         with open(handle, "wb") as file:
             _write(file, content)
             file.flush()
             os.fsync(file.fileno())
+        if inherits:
+            copy_permissions(path, temporary)
         os.replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)

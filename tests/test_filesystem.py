@@ -63,3 +63,15 @@ def test_writes_succeed_on_a_file_system_that_cannot_fsync_folders(tmp_path, mon
     log = WriteAheadLog(tmp_path / "c0", CoordinatorId("c0"))
     log.open()
     log.close()
+
+
+@pytest.mark.parametrize(("old", "given", "new"), [(0o600, None, 0o600), (0o660, None, 0o660), (0o644, 0o600, 0o600)])
+def test_a_replaced_file_keeps_its_permissions_unless_others_are_given(tmp_path, old, given, new):
+    path = tmp_path / "model.pt"
+    path.write_text("old")
+    path.chmod(old)
+    os.utime(path, (1, 1))
+    modes = []
+    write_atomically(path, lambda file: modes.append(stat.S_IMODE(os.fstat(file.fileno()).st_mode)), mode=given)
+    assert (modes, stat.S_IMODE(path.stat().st_mode)) == ([0o600], new)
+    assert path.stat().st_mtime > 1

@@ -16,7 +16,7 @@ from typing import IO, Final
 
 from orch_core.contracts.checkpoint import CheckpointStore, SizedChunks
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import copy_permissions, write_atomically
 from orch_runtime.checkpoints import block_bases, block_index, doubts, manifests, runs, starts, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Layout, Stored
 from orch_runtime.checkpoints.verified_reads import OnProgress
@@ -81,7 +81,7 @@ def write_folder(
     shards = list(_shards((t for t in tensors.contents(parts).values() if t.key in names), shard_bytes))
     folder.mkdir(parents=True, exist_ok=True)
     scratch = folder / f".{os.getpid()}.tmp"
-    scratch.mkdir()
+    scratch.mkdir(mode=0o700)
     try:
         files = [f"model-{number:05}-of-{len(shards):05}.safetensors" for number in range(1, len(shards) + 1)]
         files = files if len(shards) > 1 else [WEIGHTS_FILE]
@@ -96,6 +96,7 @@ def write_folder(
                 output.flush()
                 os.fsync(output.fileno())
         for file in files:
+            copy_permissions(folder / file, scratch / file)
             os.replace(scratch / file, folder / file)
         if len(files) > 1:
             weight_map = {names[t.key][0]: file for file, shard in zip(files, shards, strict=True) for t in shard}

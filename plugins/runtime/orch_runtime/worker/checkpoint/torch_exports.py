@@ -26,7 +26,7 @@ from torch.distributed import checkpoint as dcp
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import copy_permissions, write_atomically
 from orch_runtime.checkpoints import block_index, tensors
 from orch_runtime.checkpoints.manifests import SCALES, WEIGHTS, global_step
 from orch_runtime.checkpoints.verified_reads import OnProgress
@@ -65,6 +65,7 @@ def write_folder(store: CheckpointStore, manifest: Manifest, folder: Path, on_pr
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # torch warns that there is no process group, as intended
                 dcp.save(state, storage_writer=dcp.FileSystemWriter(scratch), no_dist=True)
+        copy_permissions(folder, scratch)
         os.replace(scratch, folder)
     except dcp.CheckpointException as error:  # a BaseException that wraps the actual error
         [(cause, _), *_] = error.failures.values()
