@@ -156,16 +156,17 @@ def train_as_the_readme_says(environment, folder, weights, *, is_disturbed=True)
     assert (folder / "model.pt").is_file()
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
         try:
-            address = shown.stdout.readline().split()[-1].partition("?")[0]
-            scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(address))
-            assert scripts and all(fetch(f"{address}{source}") for source in scripts)
+            link = shown.stdout.readline().split()[-1]
+            browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
+            scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(link, browser.open))
+            assert scripts and all(fetch(f"{link.partition('?')[0]}{source}", browser.open) for source in scripts)
         finally:
             shown.send_signal(signal.SIGINT)
             shown.communicate()
 
 
-def fetch(url):
-    with urllib.request.urlopen(url, timeout=120) as answer:
+def fetch(url, open_url=urllib.request.urlopen):
+    with open_url(url, timeout=120) as answer:
         return answer.read().decode()
 
 

@@ -11,11 +11,29 @@ from pathlib import Path
 
 import pytest
 
+from orch_runtime.frontend.output import job_outcome
 from orch_testing.live import LiveJob, members, plain_weights, run_job, run_plain
 
 EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 SMALL = EPOCHS.with_name("small.py")
 SHARDS = 3
+FINAL_MANIFEST = "home/*/checkpoints/*-step-000000004-*/manifest.json"
+DRAWS_AT_END = """
+import torch
+import orch_core as orch
+
+run = orch.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+for epoch in run.epochs(2):
+    for x in run.loader(torch.ones(6, 1), batch_size=3):
+        optimizer.zero_grad()
+        model(x).mean().backward()
+        optimizer.step()
+    {}
+print("drawn", torch.rand(3).tolist())
+"""
 
 pytestmark = pytest.mark.live
 
@@ -134,6 +152,42 @@ def test_the_command_suggested_for_a_killed_job_resumes_it(tmp_path):
         summary = json.loads(job.summary_path.read_text())
     assert summary["resumed_at"] == status["end"]["checkpoint"]["step"]
     assert summary["weights_sha256"] == plain_weights(SMALL, shards=SHARDS, EPOCHS="12")
+
+
+def test_a_model_that_the_setup_leaves_in_eval_mode_is_still_training_after_a_resume_within_an_epoch(tmp_path):
+    """A pretrained model arrives in eval mode, and the top of each epoch calls `train()`."""
+    script = tmp_path / "train.py"
+    text, count = re.subn(r"(?m)^(?=for epoch in )", "model.eval()\n", EPOCHS.read_text())
+    assert count == 1
+    script.write_text(text)
+    undisturbed = run_plain(tmp_path, script, shards=SHARDS, env={"EPOCHS": "4"})
+    store = {"EPOCHS": "4", "ORCH_CHECKPOINT": "checkpoints"}
+    assert run_plain(tmp_path, script, shards=SHARDS, env={**store, "STOP_AT": "step 7"}).code == 0
+    ended = run_plain(tmp_path, script, shards=SHARDS, env={**store, "ORCH_RESUME": "1"})
+    assert ended.summary["resumed_at"] > 6
+    assert ended.summary["weights_sha256"] == undisturbed.summary["weights_sha256"]
+
+
+@pytest.mark.parametrize("last_line", ["pass", "if epoch == 1: break"])
+def test_the_code_after_training_draws_the_same_numbers_when_it_runs_again(tmp_path, last_line):
+    script = tmp_path / "train.py"
+    script.write_text(DRAWS_AT_END.format(last_line))
+    store = {"ORCH_CHECKPOINT": "checkpoints"}
+    first = run_plain(tmp_path, script, shards=SHARDS, env=store)
+    again = run_plain(tmp_path, script, shards=SHARDS, env={**store, "ORCH_RESUME": "1"})
+    assert again.summary["resumed_at"] == first.summary["steps"], again.output
+    [drawn] = re.findall(r"drawn .*", first.output)
+    assert drawn in again.output
+
+
+def test_a_job_that_was_killed_in_the_code_after_training_names_its_last_checkpoint(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(f"{DRAWS_AT_END.format('pass')}import signal\nsignal.pause()\n")
+    with LiveJob(tmp_path, script, workers=1, env={"PYTHONUNBUFFERED": "1"}) as job:
+        job.until("the script's end", lambda: "drawn" in job.output() and [*tmp_path.glob(FINAL_MANIFEST)])
+        job.process.kill()
+        job.finish()
+    assert "saved: step 4" in job_outcome.read(tmp_path / "home" / job.name).words()
 
 
 def test_a_model_left_in_eval_mode_is_still_in_eval_mode_after_a_resume(tmp_path):

@@ -365,6 +365,7 @@ class OnOrch(MixedIn):
         self._epochs.close()
         self._is_training = False
         self.run.log()
+        self.training.session.seed_end()
         if self.processes == 1:
             self.training.session.leave_end_to_main()
         call_hooks()

@@ -223,6 +223,7 @@ class Job:
             self._epochs.close()
         self.epoch = None
         self.run.log()
+        self.training.session.seed_end()
         if self.training.ranks <= 1:
             self.training.session.leave_end_to_main()
 

@@ -149,3 +149,12 @@ def test_a_full_disk_under_the_jobs_folder_does_not_prevent_a_save_elsewhere(tmp
         patch.setattr(os, call, full)
         FileSaver(tmp_path).save(tmp_path / "m.pt", {"step": 1}, 1)
     assert torch.load(tmp_path / "m.pt", weights_only=True) == {"step": 1}
+
+
+def test_a_save_writes_through_a_symbolic_link_and_keeps_a_private_model_private(tmp_path):
+    model = tmp_path / "model.pt"
+    model.touch(0o600)
+    (tmp_path / "link.pt").symlink_to(model)
+    FileSaver(None).save(tmp_path / "link.pt", "new", 1)
+    assert (torch.load(model), model.stat().st_mode & 0o777) == ("new", 0o600)
+    assert (tmp_path / "link.pt").is_symlink()

@@ -116,7 +116,7 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     by_guard = failure.get("kind") == "guard"
     remedy = failure.get("remedy", ())
     has_failed = ended.how == JobStatus.FAILED
-    saved = None if ended.how == LEFT else _saved(path, described, summary or {}, has_failed=has_failed, good=by_guard)
+    saved = None if ended.how == LEFT else _saved(path, described, summary or {}, how=ended.how, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     current = resume_command.updated(described, path)
     if saved is not None and saved.earlier and not ended.part and not remedy:
@@ -290,9 +290,7 @@ def _reported_checkpoints(path: Path, spec: JobSpec) -> list[str]:
     return names
 
 
-def _saved(
-    path: Path, described: JobFile, summary: Mapping[str, Any], *, has_failed: bool, good: bool = False
-) -> Saved | None:
+def _saved(path: Path, described: JobFile, summary: Mapping[str, Any], *, how: str, good: bool = False) -> Saved | None:
     """Return the checkpoint that `--resume` would use for the job in the folder `path`, or None if there is none.
 
     If `good` is true, the result is also None when that checkpoint is known to have NaN or infinite weights.
@@ -306,7 +304,7 @@ def _saved(
         final = str(summary.get("final_checkpoint", "")).rpartition("/")[2]
         names = [final] if final else _reported_checkpoints(path, described.spec)[-1:]
         reported = Saved(names[0], manifests.step_of(names[0])) if names else None
-        if not (has_failed and UNREADABLE in _failure(summary, path)):
+        if not (how == JobStatus.FAILED and UNREADABLE in _failure(summary, path)):
             return reported
     try:
         stored = next(
@@ -323,7 +321,7 @@ def _saved(
         return None
     run = run_id(described.started_at)
     is_ours = manifests.run_of(name) == run or name in described.spec.resume
-    if resumed.has_finished and not (is_ours and has_failed):
+    if resumed.has_finished and not (is_ours and how != JobStatus.FINISHED):  # else the script's end may be missing
         return None
     planned = manifests.planned(stored.runs.next.manifest) if stored.runs.next is not None else None
     return Saved(name, resumed.step, not is_ours, planned, caveat)

@@ -113,9 +113,10 @@ def _locked(path: Path) -> Iterator[int]:
 
 
 def _write(target: Path, obj: Any, mark: str = "") -> None:
-    temporary = target.with_name(f".{target.name}.{mark}orch-tmp")
+    real = Path(os.path.realpath(target))  # like `torch.save`, write through a symbolic link
+    temporary = real.with_name(f".{real.name}.{mark}orch-tmp")
     try:
-        write_atomically(target, lambda file: torch.save(obj, file, whole_tensors.pickle_module()), temporary=temporary)
+        write_atomically(real, lambda file: torch.save(obj, file, whole_tensors.pickle_module()), temporary=temporary)
     except (OSError, RuntimeError) as error:  # torch wraps the file's error, and omits the file name
         raise ConfigurationError(f"run.save({str(target)!r}) could not write the file: {_why(error)}") from error
 

@@ -66,6 +66,11 @@ def after_seed(seed: int, epoch: int, turn: int) -> int:
     return seed_of("after", seed, epoch, turn)
 
 
+def end_seed(seed: int) -> int:
+    """Return the seed for the script's code after training, which a new worker may reach without running any epoch."""
+    return seed_of("end", seed)
+
+
 def sample_seed(seed: int, epoch: int, index: int) -> int:
     """Return the seed for loading and augmenting one sample."""
     return _hashed(f"orch/{VERSION}/sample/{seed}/{epoch}/{index!s}")  # as `seed_of`, without its join

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 
 from orch_core.contracts.errors import OrchError
-from orch_runtime.worker.data.seeds import epoch_seed, seed_all
+from orch_runtime.worker.data.seeds import end_seed, epoch_seed, seed_all
 from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.batch_loop import BatchLoop
@@ -130,6 +130,8 @@ class Epochs:
                 # The last checkpoint must precede the code after the loop, which may load other weights.
                 with suppress(OrchError):  # the script's next call to orch raises it
                     self._guard.end_if_pending()
+            if is_deliberate:
+                self._seed_end()
             raise
         finally:
             observers.close()
@@ -137,6 +139,11 @@ class Epochs:
         position.in_epochs = False
         self._end()
         context.kept_variables.assign_between_epochs(sys._getframe(1))
+        self._seed_end()
+
+    def _seed_end(self) -> None:
+        if self._position.is_own_loop:  # an adapter knows better where its framework's training ends
+            seed_all(end_seed(self._context.spec.seed), self._context.generator)
 
     def _end_if_stopped(self, *, is_in_epoch: bool) -> None:
         """End training and raise ScriptStopped, if the job was stopped from outside before training was complete."""

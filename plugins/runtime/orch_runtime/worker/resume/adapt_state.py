@@ -123,7 +123,7 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
             schedulers = {name: state for schedule, _ in optimizers for name, state in schedule.states.items()}
             others = [*_others(prepared, before, match, schedulers, messages), *_kept(prepared, before, messages)]
             options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
-            resting = [name for name, module in prepared.modules if not module.training] or before.resting
+            resting = _resting(prepared, before)
             frozen = Frozen.of(others, prepared.sharded_like)
             omitted = [
                 at for at, name in enumerate(prepared.names) if name in before.omitted_grads and requires_grad[at]
@@ -204,6 +204,19 @@ def _trained(prepared: Prepared, before: SavedState, messages: list[str]) -> tup
     if changes:
         messages.append(f"{changes[0]}{f' (and {len(changes) - 1} more)' if len(changes) > 1 else ''}")
     return [saved for saved, _ in rows], [grad for _, grad in rows]
+
+
+def _resting(prepared: Prepared, before: SavedState) -> list[str]:
+    """Return the names of the modules that resume in eval mode.
+
+    The modes come from the checkpoint `before`, because the loop may have changed those of the set-up: a pretrained
+    model arrives in eval mode, and gets `train()` in each epoch. Only a mode that was edited in the set-up wins.
+    """
+    in_script = {name for name, module in prepared.modules if not module.training}
+    in_earlier_script = (before.options or {}).get("eval")  # checkpoints of release 0.1 lack it
+    edited = set() if in_earlier_script is None else in_script ^ {*in_earlier_script}
+    resting = ({*before.resting} - edited) | (in_script & edited)
+    return [name for name, _ in prepared.modules if name in resting]
 
 
 def _optimizer(

@@ -39,6 +39,7 @@ def options_of(prepared: Prepared) -> dict[str, Any]:
             if has_options_in_state(other)
         },
         "frozen": [name for name, p in zip(prepared.names, prepared.parameters, strict=True) if not p.requires_grad],
+        "eval": [name for name, module in prepared.modules if not module.training],
         "buffers": {buffer.name: zlib.crc32(raw(buffer.tensor)) for buffer in prepared.buffers},
         "kept": {name: keys_of(obj) for name, obj in prepared.kept.items()},
     }
@@ -57,9 +58,7 @@ def kinds_of(optimizer: torch.optim.Optimizer) -> list[str]:
 
     On resume, these names decide whether a saved state is compatible with an optimizer. `Optimizer` itself is left out.
     """
-    names = [kind.__name__ for kind in type(optimizer).__mro__ if issubclass(kind, torch.optim.Optimizer)][:-1]
-    # AdamW subclasses Adam only from torch 2.7
-    return [*names, "Adam"] if "AdamW" in names and "Adam" not in names else names
+    return [kind.__name__ for kind in type(optimizer).__mro__ if issubclass(kind, torch.optim.Optimizer)][:-1]
 
 
 def changed(own: Mapping[str, Any], initial: Mapping[str, Any]) -> dict[str, Any]:

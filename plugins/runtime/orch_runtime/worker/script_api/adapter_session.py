@@ -22,7 +22,7 @@ from orch_runtime.local.known_secrets import with_public_names
 from orch_runtime.protocol.leader.decisions import REQUEUE
 from orch_runtime.protocol.worker.loop_progress import INTERRUPTED
 from orch_runtime.worker.data.loader import Loader
-from orch_runtime.worker.data.seeds import seed_all
+from orch_runtime.worker.data.seeds import end_seed, seed_all
 from orch_runtime.worker.failures import refusals
 from orch_runtime.worker.loops.accumulation import Accumulation
 from orch_runtime.worker.loops.batch_loop import Batch
@@ -279,6 +279,10 @@ class AdapterSession:
     def seed_generators(self, seed: int) -> None:
         """Seed the global random generators and ``run.generator``."""
         seed_all(seed, self._session.generator)
+
+    def seed_end(self) -> None:
+        """Seed the generators for the code after training, so that it draws the same numbers if it runs again."""
+        self.seed_generators(end_seed(self._session.seed))
 
     @property
     def host_devices(self) -> tuple[Device, ...]:
