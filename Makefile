@@ -1,6 +1,6 @@
 # orch: all commands for development. `make` or `make help` lists them.
 
-PYTHON  ?= $(or $(shell command -v python3.11 2>/dev/null),python3)
+PYTHON  ?= $(or $(shell command -v python$(file <.python-version) 2>/dev/null),python3)
 VENV    := .venv
 BIN     := $(VENV)/bin
 PY      := $(BIN)/python
@@ -13,7 +13,6 @@ TRACKERS := $(VENV)/trackers
 DEEPSPEED := $(VENV)/deepspeed
 STAMP   := $(VENV)/.installed
 COMPILED := $(VENV)/.compiled
-PROTOC  := $(VENV)/.protoc
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
 DEFAULT := . plugins/runtime plugins/adapters plugins/streams plugins/testing plugins/check plugins/checkpoint_local plugins/compare plugins/consensus_raft plugins/demo plugins/guard plugins/jobs plugins/replay plugins/sync_allreduce plugins/sync_paramserver plugins/torchrun
@@ -107,7 +106,7 @@ coverage: $(COMPILED) ## Run the quick tests, and write their coverage to build/
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.
-check: $(STAMP) $(BIN)/deno $(PROTOC) ## Lint, format, types, import rules, dependencies, generated code
+check: $(STAMP) $(BIN)/deno ## Lint, format, types, import rules, dependencies, generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	DENO_NO_UPDATE_CHECK=1 $(BIN)/deno lint --rules-include=eqeqeq,no-eval plugins/dashboard_panel/orch_dashboard_panel
@@ -133,7 +132,7 @@ format: $(STAMP) ## Format the code and sort the imports
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-protos: $(PROTOC) ## Generate the gRPC stubs from protos/
+protos: $(STAMP) ## Generate the gRPC stubs from protos/
 	@$(call generate,plugins/runtime)
 
 pictures: $(STAMP) ## Take the manual's pictures of the dashboard anew (needs Chromium)
@@ -172,7 +171,7 @@ soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that n
 
 ##@ Other versions of what orch depends on (test-all runs the compat-* targets, too)
 
-compat: $(STAMP) ## Kill and resume jobs with other versions of Python and the libraries (ARGS="torch python-3.14" for some)
+compat: $(STAMP) ## Kill and resume jobs with other versions of Python and the libraries (ARGS="torch python-3.15" for some)
 	OMP_NUM_THREADS=1 $(PY) -m tests.compat $(ARGS)
 
 # torch of that age comes with 2 GB for GPUs unless pip knows an index with builds for CPUs. BUT=torch takes today's.
@@ -271,7 +270,6 @@ conda = if ! test -d $(1) && command -v micromamba >/dev/null; then \
 generate = $(PY) -m grpc_tools.protoc -I protos --python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$$(find protos -name '*.proto')
 
-# The pip that comes with Python 3.11 spends most of an installation on reading the index's lists of files.
 $(MADE):
 	@$(PYTHON) .ci/first_install.py --check
 	@$(HAS_PIP) || $(PYTHON) -c 'import ensurepip' 2>/dev/null || \
@@ -318,12 +316,6 @@ $(STAMP): $(RUNS) $(addsuffix /pyproject.toml,$(PLUGINS))
 	@$(PY) .ci/requirements.py $(addsuffix /pyproject.toml,$(DISTS)) > $(VENV)/.requirements
 	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(filter-out $(DEFAULT),$(DISTS)))
-	@touch $@
-
-# This version writes stubs that work with protobuf 5.27 to 7 and with grpcio from 1.66; newer ones ask for more.
-# No test needs it, and for Python 3.14 pip must compile it.
-$(PROTOC): $(STAMP)
-	$(INSTALL) grpcio-tools==1.66.2
 	@touch $@
 
 # The linter for JavaScript, which no test needs.

@@ -23,8 +23,8 @@ def objection() -> str:
     """Return why orch or PyTorch's wheels cannot run here, or an empty string."""
     if platform.system() != "Linux":
         return "orch needs Linux: use a container or a virtual machine, or WSL 2 on Windows"
-    if sys.version_info < (3, 11):  # noqa: UP036
-        return "orch needs Python 3.11 or newer: make PYTHON=/path/to/python3.11"
+    if sys.version_info < (3, 14):
+        return "orch needs Python 3.14 or newer: make PYTHON=/path/to/python3.14"
     if platform.machine() not in ("x86_64", "aarch64"):
         return f"PyTorch has no wheels for {platform.machine()}: build it, and install orch with pip"
     library, version = platform.libc_ver()

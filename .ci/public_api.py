@@ -109,7 +109,7 @@ def _is_in_module(dotted: str) -> bool:
     module, _, name = dotted.rpartition(".")
     try:
         return getattr(getattr(importlib.import_module(module), name), "__name__", "") != dotted
-    except (ModuleNotFoundError, AttributeError):  # a member of a class, or of a variable that hides the module
+    except ModuleNotFoundError, AttributeError:  # a member of a class, or of a variable that hides the module
         return False
 
 

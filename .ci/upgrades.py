@@ -22,7 +22,7 @@ SCRIPT = Path("tests/scripts/optimizers.py")
 PINNED = next(
     line.partition("==")[2] for line in (ROOT / "constraints.txt").read_text().split() if line.startswith("torch==")
 )
-VERSIONS = ("2.4.1", "2.6.0", PINNED)  # oldest first
+VERSIONS = ("2.9.1", "2.13.0", PINNED)  # oldest first
 STEP = "step-000000005"  # within an epoch
 CLOSE = 1e-5
 

@@ -258,7 +258,7 @@ def _can_be_interrupted() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def end(process: "subprocess.Popen[bytes]") -> None:
+def end(process: subprocess.Popen[bytes]) -> None:
     """Interrupt a running benchmark so that it ends its jobs, and kill it after a grace period."""
     if process.poll() is None:
         process.send_signal(signal.SIGINT)
@@ -327,7 +327,7 @@ def revision() -> str | None:
         head = subprocess.run([*git, "rev-parse", "HEAD"], capture_output=True, text=True, check=True).stdout.strip()
         record = f":!{(HERE / 'RESULTS.json').relative_to(HERE.parent)}"
         changed = subprocess.run([*git, "diff", "--quiet", "HEAD", "--", ".", record], check=False).returncode
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     return f"{head}+" if changed else head
 

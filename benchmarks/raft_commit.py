@@ -128,7 +128,7 @@ class Replicas:
             if key in line:
                 return dict(line)
 
-    def _read(self, process: "subprocess.Popen[str]") -> None:
+    def _read(self, process: subprocess.Popen[str]) -> None:
         assert process.stdout is not None
         with process.stdout as lines:
             for line in lines:

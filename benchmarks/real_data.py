@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import chdir
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -29,8 +29,6 @@ from torch.utils.data import DataLoader
 import orch_core as orch
 from orch_runtime.protocol.sharding.sample_order import epoch_order
 from orch_testing.live import LiveJob
-
-T = TypeVar("T")
 
 SCRIPT = Path(__file__).parent / "workloads" / "held_data.py"
 PARTS = ("reading", "unused", "kept", "order")
@@ -83,7 +81,7 @@ def order(rows: int) -> dict[str, float]:
     return {"seconds": ours_s, "speed": theirs_s / ours_s, "peak_mb": ours_mb, "argsort_peak_mb": theirs_mb}
 
 
-def measured(work: Callable[[], T]) -> tuple[T, float, float]:
+def measured[T](work: Callable[[], T]) -> tuple[T, float, float]:
     """Return the result of `work`, its seconds, and the MB by which it has raised this process's memory at most."""
     Path("/proc/self/clear_refs").write_text("5")  # resets the peak
     before_mb = status_mb("VmRSS")

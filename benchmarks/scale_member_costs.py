@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
-from typing import TypeVar
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
@@ -45,8 +44,6 @@ MODEL = tuple(f"transformer.layers.{index}.attention.weight float32 (4096, 4096)
 TOKEN = "0123456789abcdef" * 2
 LATENCY_S = 50e-6
 WAKE_S = 0.5e-3  # for a control thread to notice a frame or a closed link and to act on it
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,7 +216,7 @@ def _depth(tree: MemberTree) -> int:
     return max(depths)
 
 
-def _timed(act: Callable[[], T]) -> tuple[float, T]:
+def _timed[T](act: Callable[[], T]) -> tuple[float, T]:
     """Return the median CPU time of `act`, and its result."""
     times = []
     for _ in range(REPEATS):

@@ -48,7 +48,7 @@ CONNECTING = 64  # stand-ins at a time: they share one process, whereas real one
 class StandIn:
     """A client of the leader that sends its status with each heartbeat, and when it calls `send`."""
 
-    def __init__(self, crowd: "Crowd", name: str) -> None:
+    def __init__(self, crowd: Crowd, name: str) -> None:
         self.crowd = crowd
         self.name = name
         self.sequence = 0
@@ -115,7 +115,7 @@ class Worker(StandIn):
 
 
 class Agent(StandIn):
-    def __init__(self, crowd: "Crowd", name: str) -> None:
+    def __init__(self, crowd: Crowd, name: str) -> None:
         super().__init__(crowd, name)
         self.processes: dict[str, ProcessReport] = {}  # by slot
 

@@ -71,7 +71,7 @@ class Gate:
                 self._lines.append(self._open.enter_context(connection.makefile("rw")))
         self._collect()
 
-    def let_run(self, seconds: float, gates: Iterable["Gate"]) -> Turn:
+    def let_run(self, seconds: float, gates: Iterable[Gate]) -> Turn:
         """Let the program train for about `seconds`, and return its timings. Raise EOFError if it has ended.
 
         The programs at all other `gates` are suspended meanwhile.

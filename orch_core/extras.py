@@ -86,5 +86,5 @@ def install_command(extras: str, origin: Mapping[str, Any] | None = None) -> str
 def _origin() -> Mapping[str, Any]:
     try:
         return dict(json.loads(distribution(CORE).read_text("direct_url.json") or "{}"))
-    except (PackageNotFoundError, ValueError):
+    except PackageNotFoundError, ValueError:
         return {}

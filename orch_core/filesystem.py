@@ -47,6 +47,22 @@ def flush_folder(folder: Path) -> None:
         os.close(handle)
 
 
+def exists(path: Path) -> bool:
+    """Return whether `path` exists. Unlike `Path.exists`, this does not take a failing disk for a missing file.
+
+    Args:
+        path: The file or folder to look for.
+
+    Raises:
+        OSError: If the file system cannot tell.
+    """
+    try:
+        path.stat()
+    except FileNotFoundError, NotADirectoryError:
+        return False
+    return True
+
+
 def free_bytes(folder: Path) -> int | None:
     """Return the free space of the file system that contains `folder`.
 

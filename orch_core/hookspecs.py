@@ -8,6 +8,8 @@ The core imports no plugin, so a class of the runtime or of another plugin appea
 docstring then names the class.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -284,7 +286,7 @@ def orch_make_loader(dataset: Dataset, options: Mapping[str, Any], steps: Any, p
 
 
 @hookspec(firstresult=True)
-def orch_make_command(name: str) -> "click.Command | None":
+def orch_make_command(name: str) -> click.Command | None:
     """Create the click command for `orch NAME` (group ``orch.command``).
 
     Called only when the command is used: `orch --help` shows the description of the plugin's distribution and imports

@@ -5,6 +5,8 @@ This module scans the entry points once without importing anything, and then imp
 a job has chosen. Every problem is a :class:`PluginError` that names the plugin, its distribution and the remedy.
 """
 
+from __future__ import annotations
+
 import contextlib
 import difflib
 import functools
@@ -98,7 +100,7 @@ class Plugins:
         self._disabled: set[str] = set()
 
     @classmethod
-    def installed(cls) -> "Plugins":
+    def installed(cls) -> Plugins:
         """Return a registry of the plugins in this Python environment."""
         scanned = entry_points()
         return cls([entry for kind in FACTORIES for entry in scanned.select(group=f"orch.{kind}")])
@@ -235,7 +237,7 @@ class Plugins:
                 return created
         return None
 
-    def make_command(self, name: str) -> "click.Command":
+    def make_command(self, name: str) -> click.Command:
         """Return the command that a plugin adds as `orch NAME`. Raises PluginError."""
         return cast("click.Command", self._make("command", name, name=name))
 

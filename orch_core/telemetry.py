@@ -30,7 +30,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from opentelemetry import _logs, metrics, trace
+from opentelemetry import logs, metrics, trace
 from opentelemetry.util.types import Attributes
 
 from orch_core import cgroups as cgroups  # for exporters
@@ -47,7 +47,7 @@ SPANS_LIMIT = 2048  # the maximum number of buffered spans
 # Histogram buckets, unless exponential ones are requested. OpenTelemetry's defaults suit milliseconds.
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 50.0, 100.0)
 
-_taps: list["Tap"] = []  # iterate over a copy, because other threads add and remove taps
+_taps: list[Tap] = []  # iterate over a copy, because other threads add and remove taps
 
 
 def _copy_value(metric: MetricSpec, value: float, attributes: Attributes) -> None:
@@ -59,7 +59,7 @@ _meter = TappedMeter(metrics.get_meter(SCOPE), _copy_value)
 #: The metrics that a process records itself, by name. An agent records the `WorkerInstruments` for its workers.
 METRICS: Mapping[str, MetricSpec] = _meter.specs
 _tracer = trace.get_tracer(SCOPE)
-_events = _logs.get_logger(SCOPE)
+_events = logs.get_logger(SCOPE)
 
 # ---- metrics: name, unit (UCUM), meaning -----------------------------------------------------------------------------
 
@@ -256,12 +256,12 @@ class _Outbox:
 class Source(Protocol):
     """A function that records the workers' metrics on a tap's `speakers` or the exporter's, and returns their spans."""
 
-    def __call__(self, speakers: "Speakers | None" = None, /) -> list[PastSpan]: ...
+    def __call__(self, speakers: Speakers | None = None, /) -> list[PastSpan]: ...
 
 
 _spans = _Outbox()
 _sources: list[Source] = []
-_speakers: "Speakers | None" = None
+_speakers: Speakers | None = None
 _steps_lost = 0
 _is_urgent = True
 _run: tuple[str, float] | None = None  # in a worker: the job's name and start time
@@ -365,16 +365,16 @@ def _prefixed(attributes: Mapping[str, Attribute]) -> dict[str, Attribute]:
 
 # ---- events ----------------------------------------------------------------------------------------------------------
 
-_SEVERITIES = {kind.value: _logs.SeverityNumber[kind.severity] for kind in EventKind}
+_SEVERITIES = {kind.value: logs.SeverityNumber[kind.severity] for kind in EventKind}
 
 
-def severity_of(kind: str) -> _logs.SeverityNumber:
+def severity_of(kind: str) -> logs.SeverityNumber:
     """Return the OpenTelemetry severity of a kind of event.
 
     Args:
         kind: The kind of event, such as ``"died"``. An unknown kind has the severity INFO.
     """
-    return _SEVERITIES.get(kind, _logs.SeverityNumber.INFO)
+    return _SEVERITIES.get(kind, logs.SeverityNumber.INFO)
 
 
 def event(kind: str, text: str, *, at_s: float, number: int | None = None, **attributes: Attribute) -> None:
@@ -392,7 +392,7 @@ def event(kind: str, text: str, *, at_s: float, number: int | None = None, **att
         attributes["event.number"] = number
     hurry()
     severity = severity_of(kind)
-    record = _logs.LogRecord(
+    record = logs.LogRecord(
         timestamp=int(at_s * 1e9),
         event_name=f"orch.{kind}",
         severity_text=severity.name,
@@ -501,7 +501,7 @@ class Tap(Protocol):
     def on_span(self, span: PastSpan) -> None:
         """Receive a span from :func:`past_span`."""
 
-    def on_event(self, record: _logs.LogRecord) -> None:
+    def on_event(self, record: logs.LogRecord) -> None:
         """Receive a log record from :func:`event`."""
 
     def on_hurry(self) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import exists, write_atomically
 
 
 def test_a_file_is_written_whole_or_not_at_all(tmp_path):
@@ -75,3 +75,11 @@ def test_a_replaced_file_keeps_its_permissions_unless_others_are_given(tmp_path,
     write_atomically(path, lambda file: modes.append(stat.S_IMODE(os.fstat(file.fileno()).st_mode)), mode=given)
     assert (modes, stat.S_IMODE(path.stat().st_mode)) == ([0o600], new)
     assert path.stat().st_mtime > 1
+
+
+def test_only_a_missing_file_counts_as_missing(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "loop").symlink_to("loop")
+    assert [exists(tmp_path / name) for name in ("file", "other", "file/inside")] == [True, False, False]
+    with pytest.raises(OSError, match="symbolic links"):
+        exists(tmp_path / "loop")

@@ -20,9 +20,9 @@ PAGE = (TREE / "docs/reference/telemetry.md").read_text()
 
 RECORD_ALL = """
 import json, types
-from opentelemetry import _logs, metrics, trace
-from opentelemetry.sdk._logs import LoggerProvider
-from opentelemetry.sdk._logs.export import InMemoryLogRecordExporter, SimpleLogRecordProcessor
+from opentelemetry import logs, metrics, trace
+from opentelemetry.sdk.logs import LoggerProvider
+from opentelemetry.sdk.logs.export import InMemoryLogRecordExporter, SimpleLogRecordProcessor
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
@@ -45,7 +45,7 @@ tracers.add_span_processor(SimpleSpanProcessor(spans))
 trace.set_tracer_provider(tracers)
 loggers = LoggerProvider()
 loggers.add_log_record_processor(SimpleLogRecordProcessor(events))
-_logs.set_logger_provider(loggers)
+logs.set_logger_provider(loggers)
 
 of_workers = telemetry.WorkerInstruments(meters.get_meter("orch"))
 for told in (telemetry, telemetry.VIEW, of_workers):

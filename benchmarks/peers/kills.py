@@ -145,7 +145,7 @@ class Programs:
         self._env = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **env, MARKER: self.marker}
         self._started: list[subprocess.Popen[bytes]] = []
 
-    def __enter__(self) -> "Programs":
+    def __enter__(self) -> Programs:
         return self
 
     def start(self, *command: str, **env: str) -> None:

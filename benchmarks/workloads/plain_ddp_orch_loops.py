@@ -32,7 +32,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 # ---------------------------------------------------------------- the loops
 
 
-def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *, whole: bool = False) -> None:
+def plain(workload: Workload, batch_size: int, seconds: float, folder: Path, *, whole: bool = False) -> None:
     """Train with a plain PyTorch loop. With `whole`, index a TensorDataset by batch instead of by sample."""
     torch.manual_seed(SEED)
     there = device()
@@ -57,7 +57,7 @@ def plain(workload: "Workload", batch_size: int, seconds: float, folder: Path, *
 
 
 def ddp(
-    workload: "Workload", batch_size: int, seconds: float, folder: Path, passes: int = 1, *, syncs: bool = True
+    workload: Workload, batch_size: int, seconds: float, folder: Path, passes: int = 1, *, syncs: bool = True
 ) -> None:
     """Train with DistributedDataParallel, accumulating gradients over `passes` passes per process and step.
 
@@ -103,7 +103,7 @@ def ddp(
     steps.write(folder)  # the group stays until this forked process exits: freeing it can deadlock with gloo's threads
 
 
-def orch(workload: "Workload", batch_size: int, seconds: float, folder: Path, *, ordinary: bool = False) -> None:
+def orch(workload: Workload, batch_size: int, seconds: float, folder: Path, *, ordinary: bool = False) -> None:
     """Train with orch's explicit loop or, with `ordinary`, with a loop like that of :func:`plain`."""
     import orch_core
 
@@ -162,8 +162,8 @@ def on(there: torch.device, batch: Any) -> Any:
 
 
 def timed(
-    workload: "Workload", seconds: float, folder: Path, agree: Callable[[int], int] = lambda steps: steps
-) -> "Steps | Turns":
+    workload: Workload, seconds: float, folder: Path, agree: Callable[[int], int] = lambda steps: steps
+) -> Steps | Turns:
     if (folder / "gate").exists():
         return Turns(folder, workload.warm_steps)
     return Steps(workload.warm_steps, seconds, agree)

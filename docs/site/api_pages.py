@@ -11,7 +11,7 @@ import re
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from public_names import NAME, ROW, Entry, entries, without_section
 from sphinx.ext.napoleon import Config
@@ -19,7 +19,6 @@ from sphinx.ext.napoleon.docstring import GoogleDocstring
 from sphinx.project import Project
 from sphinx.util.inspect import stringify_signature
 from sphinx.util.typing import stringify_annotation
-from typing_extensions import override
 
 INDEX = "docs/reference/api"
 NAPOLEON = Config(napoleon_use_rtype=False)
@@ -57,7 +56,7 @@ class Reference:
         return "\n".join(parts)
 
     def _directive(self, entry: Entry) -> str:
-        text = str(GoogleDocstring(without_section(entry.docstring, "Attributes"), NAPOLEON))  # type: ignore[arg-type]
+        text = str(GoogleDocstring(without_section(entry.docstring, "Attributes"), NAPOLEON))
         text = re.sub(r"`*\b(docs/[\w/-]+)\.md(?:#[\w-]+)?`*", r":doc:`/\1`", text)
         text = re.sub(r"(?m)^Example::$", ".. rubric:: Example\n\n::", text)
         body = [*self._options(entry), "", text, "", *self._bases(entry), *map(self._directive, entry.members)]

@@ -4,9 +4,9 @@ import re
 import textwrap
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import override
 
 import click
-from typing_extensions import override
 
 from orch_core.cli import help_groups
 from orch_core.cli.main import orch

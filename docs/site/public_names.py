@@ -30,7 +30,7 @@ class Entry:
     value: Any
     docstring: str
     annotation: Any = None
-    members: tuple["Entry", ...] = ()
+    members: tuple[Entry, ...] = ()
 
     @property
     def name(self) -> str:

@@ -149,7 +149,7 @@ def _run(argv: list[str]) -> int:
         return _report_error(str(error), USAGE)
     except OrchError as error:
         return _report_error(str(error), FAILED)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError as error:  # `orch logs | head`
         _silence_stdout()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from orch_core.contracts.address import host_of
 from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
@@ -49,10 +49,8 @@ EVENTS_KEPT = 256
 RECOVERIES_KEPT = 256
 HAS_LEFT = "has left"  # `Slot.why` for Ending.LEFT
 
-V = TypeVar("V", "ClusterState", "Slot", "Assignment")
 
-
-def replace_if_changed(value: V, **fields: object) -> V:
+def replace_if_changed[V: ("ClusterState", "Slot", "Assignment")](value: V, **fields: object) -> V:
     """Return a copy of `value` with `fields` replaced, or `value` itself if no field would change.
 
     This is cheaper than ``dataclasses.replace`` for frequent updates that rarely change anything.
@@ -207,7 +205,7 @@ class PastView:
     same_origin: bool = False
 
     @classmethod
-    def of(cls, view: View, following: View) -> "PastView":
+    def of(cls, view: View, following: View) -> PastView:
         index_of = {member.worker: index for index, member in enumerate(following.members)}
         parts: list[tuple[int, int] | ViewMember] = []
         for member in view.members:
@@ -617,7 +615,7 @@ class ClusterState:
         views = self.history if self.past_views and self.past_views[-1].view.number >= number else self.views
         return tuple(view for view in views if view.number >= number)
 
-    def with_view(self, view: View) -> "ClusterState":
+    def with_view(self, view: View) -> ClusterState:
         """Return a copy of the cluster state with a new current view.
 
         Every commit contains the whole cluster state. To keep commits small in a large job, older views are compacted
@@ -649,7 +647,7 @@ class ClusterState:
         stacks: str = "",
         ends: tuple[str, ...] = (),
         **fields: Any,
-    ) -> "ClusterState":
+    ) -> ClusterState:
         """Return a copy of the cluster state with one event appended. The arguments are fields of `Event`."""
         kept = tuple(replace(e, stacks="") if e.stacks else e for e in self.events) if stacks else self.events
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends, **fields))[-EVENTS_KEPT:]
@@ -657,7 +655,7 @@ class ClusterState:
 
     told = with_event  # the former name, which released plugins call
 
-    def with_events(self, events: Sequence[Event]) -> "ClusterState":
+    def with_events(self, events: Sequence[Event]) -> ClusterState:
         """Return a copy of the cluster state with several events appended. The events must not contain stacks."""
         if not events:
             return self
@@ -665,7 +663,7 @@ class ClusterState:
             self, events=(*self.events, *events)[-EVENTS_KEPT:], events_total=self.events_total + len(events)
         )
 
-    def with_waiting_event(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
+    def with_waiting_event(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> ClusterState:
         """Return the cluster state with a "waiting" event appended, unless one exists for this cause and worker."""
         is_known = any((one.kind, one.cause, one.worker) == (EventKind.WAITING, cause, worker) for one in self.events)
         return self if is_known else self.with_event(at, EventKind.WAITING, text, worker, cause=cause)

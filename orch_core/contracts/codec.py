@@ -10,13 +10,12 @@ contain any go through :mod:`json`, which escapes them.
 
 import json
 import zlib
-from typing import Any, Never, TypeVar
+from typing import Any, Never
 
 import msgspec
 
 from orch_core.contracts.errors import MalformedMessage
 
-V = TypeVar("V")
 MESSAGE_LIMIT = 16 * 1024 * 1024  # bytes; a cluster state is about 10 KB, and 400 KB with 1,024 workers
 _COMPRESSED = b"\x78\x01"  # the first bytes of the output of `compress`; JSON never begins with these bytes
 
@@ -36,7 +35,7 @@ def compress(data: bytes) -> bytes:
     return zlib.compress(data, 1)
 
 
-def decode(kind: type[V], data: bytes | str) -> V:
+def decode[V](kind: type[V], data: bytes | str) -> V:
     """Decode JSON into an instance of `kind`. Raises MalformedMessage if the data is invalid or too large."""
     if isinstance(data, bytes) and data.startswith(_COMPRESSED):
         try:
@@ -62,7 +61,7 @@ def to_json(value: Any) -> Any:
     return json.loads(encode(value))
 
 
-def from_json(kind: type[V], raw: Any) -> V:
+def from_json[V](kind: type[V], raw: Any) -> V:
     """Build an instance of `kind` from parsed JSON (dicts, lists and scalars). Raises MalformedMessage."""
     try:
         return msgspec.convert(raw, kind)

@@ -72,18 +72,18 @@ class Cursor:
         """Whether the cursor points to the first step of an epoch."""
         return not (self.batch or self.offset or self.trip)
 
-    def at_epoch_start(self, epoch: int) -> "Cursor":
+    def at_epoch_start(self, epoch: int) -> Cursor:
         """Return a copy of this cursor that points to the start of `epoch`."""
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
-    def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> "Cursor":
+    def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> Cursor:
         """Return a cursor at another position, with the same counts of shards, samples read and evaluations.
 
         Every step calls this method, and `dataclasses.replace` would take three times as long.
         """
         return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
 
-    def after_iteration(self) -> "Cursor":
+    def after_iteration(self) -> Cursor:
         """Return the cursor after one more training step on the same batch, with the batch's samples counted."""
         trip = self.trip + 1
         samples = self.samples + self.size
@@ -92,7 +92,7 @@ class Cursor:
         )
 
     @classmethod
-    def of(cls, row: Iterable[int]) -> "Cursor":
+    def of(cls, row: Iterable[int]) -> Cursor:
         """Build a cursor from a stored list of integers (:attr:`row`), which is shorter in older checkpoints.
 
         Raises TypeError or ValueError if the list is malformed.

@@ -72,7 +72,7 @@ class AgentCommand:
             raise ConfigurationError(too_few_devices(self.procs_per_worker, gpus))
         return max(1, gpus // self.procs_per_worker)
 
-    def with_variables(self, names: str, source: Mapping[str, str]) -> "AgentCommand":
+    def with_variables(self, names: str, source: Mapping[str, str]) -> AgentCommand:
         """Return this command with more environment variables, for ``--on-opt env=NAMES``.
 
         Args:

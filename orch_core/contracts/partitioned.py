@@ -19,9 +19,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
 from math import prod
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _FLOAT_BYTES = 4
 _omits_blocks = ContextVar("omits_blocks", default=False)
@@ -56,7 +54,7 @@ class BlockLayout:
         return len(self.span(block)) * prod(self.shape[1:]) * len(self.names) * _FLOAT_BYTES
 
 
-class Holders(ABC, Generic[T]):
+class Holders[T](ABC):
     """The runtime's connection from a partitioned state to the processes that hold its blocks."""
 
     @abstractmethod
@@ -84,7 +82,7 @@ class Holders(ABC, Generic[T]):
         """
 
 
-class PartitionedState(ABC, Generic[T]):
+class PartitionedState[T](ABC):
     """Weights whose blocks are spread over a job's processes. A module offers them as its `partitioned_state`.
 
     Each result must be bit-identical on all processes, whichever other blocks a process holds or a message concerns.

@@ -48,16 +48,16 @@ class Group:
 
     __slots__ = ("_adders", "_parts")
 
-    def __init__(self, parts: "Iterable[Peer | Group]", adders: "Iterable[Peer | Group]" = ()) -> None:
+    def __init__(self, parts: Iterable[Peer | Group], adders: Iterable[Peer | Group] = ()) -> None:
         self._parts = tuple(parts)
         self._adders = tuple(adders)
 
     @property
-    def parts(self) -> "tuple[Peer | Group, ...]":
+    def parts(self) -> tuple[Peer | Group, ...]:
         return self._parts
 
     @property
-    def adders(self) -> "tuple[Peer | Group, ...]":
+    def adders(self) -> tuple[Peer | Group, ...]:
         return self._adders
 
     def __repr__(self) -> str:

@@ -3,16 +3,14 @@
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, Literal, TypeVar, final
+from typing import Any, ClassVar, Literal, final
 
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_core.contracts.routes import Group, Peer
 
-T = TypeVar("T")  # torch.Tensor, which this module must not import
-
 
 @dataclass(frozen=True, slots=True)
-class BucketParameter(Generic[T]):
+class BucketParameter[T]:
     """The gradient of one model parameter within a :class:`Bucket`.
 
     Attributes:
@@ -29,7 +27,7 @@ class BucketParameter(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Bucket(Generic[T]):
+class Bucket[T]:
     """The gradients that one shard (micro-batch) has produced for a group of parameters that are sent together.
 
     Attributes:
@@ -90,7 +88,7 @@ class BlockPlacement(ABC):
         """
 
 
-class Comm(ABC, Generic[T]):
+class Comm[T](ABC):
     """The collective operations, stored state and random numbers that :meth:`GradientSync.reduce` can use.
 
     Each object belongs to one shard (micro-batch), one bucket and one step.
@@ -195,7 +193,7 @@ class Comm(ABC, Generic[T]):
         """
 
 
-class GradientSync(ABC, Generic[T]):
+class GradientSync[T](ABC):
     """The base class of gradient sync strategies, which combine the gradients of a training step into one gradient.
 
     orch splits each global batch into *shards* (micro-batches), and calls :meth:`reduce` as if each shard had its own

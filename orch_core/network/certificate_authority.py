@@ -8,6 +8,8 @@ Anyone who connects receives a certificate and could try tokens offline until on
 check a token that the user has chosen with :func:`is_random`.
 """
 
+from __future__ import annotations
+
 import datetime
 import ipaddress
 import re
@@ -95,7 +97,7 @@ def _create(token: str, host: str) -> Identity:
     )
 
 
-def _alternative_names(host: str) -> "list[x509.GeneralName]":
+def _alternative_names(host: str) -> list[x509.GeneralName]:
     from cryptography import x509
 
     if not host:
@@ -107,7 +109,7 @@ def _alternative_names(host: str) -> "list[x509.GeneralName]":
         return [x509.DNSName(host), relay]
 
 
-def authority_key(token: str) -> "ec.EllipticCurvePrivateKey":
+def authority_key(token: str) -> ec.EllipticCurvePrivateKey:
     """Derive the certificate authority's private key from `token`. Every process gets the same key."""
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -118,10 +120,10 @@ def authority_key(token: str) -> "ec.EllipticCurvePrivateKey":
 
 
 def sign(
-    authority: "ec.EllipticCurvePrivateKey",
+    authority: ec.EllipticCurvePrivateKey,
     subject: str,
-    key: "ec.EllipticCurvePublicKey",
-    extension: "x509.ExtensionType",
+    key: ec.EllipticCurvePublicKey,
+    extension: x509.ExtensionType,
     last_day: datetime.datetime = _NO_EXPIRY,
 ) -> bytes:
     """Return a PEM certificate for `subject` and its public `key`, signed by `authority` and valid until `last_day`.

@@ -35,7 +35,7 @@ HEAD_LIMIT = 8192  # the maximum bytes in the HTTP headers of a request to a pro
 
 Receive: TypeAlias = Callable[[socket.socket], Coroutine[Any, Any, None]]
 
-_opened: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
+_opened: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 logger = logging.getLogger(__name__)
 
@@ -187,7 +187,7 @@ async def _connect_first(found: Sequence[Endpoint], timeout_s: float) -> socket.
             attempt.add_done_callback(_close_unused)
 
 
-def _close_unused(attempt: "asyncio.Task[socket.socket]") -> None:
+def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()
 
@@ -439,7 +439,7 @@ class Server:
             sock.close()
             raise
 
-    def _on_task_done(self, sock: socket.socket, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if task.cancelled():
             sock.close()

@@ -29,7 +29,7 @@ def shortest_round_trip_us(sock: socket.socket) -> int | None:
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SHORTEST_ROUND_TRIP.size)
         microseconds: int = _SHORTEST_ROUND_TRIP.unpack(info)[0]
-    except (OSError, struct.error):  # it is closed or no TCP socket, or a sandbox hides the option
+    except OSError, struct.error:  # it is closed or no TCP socket, or a sandbox hides the option
         return None
     return None if microseconds == _UNMEASURED else microseconds
 

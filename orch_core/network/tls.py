@@ -69,6 +69,8 @@ class TlsSocket:
         self._raise_pending_error()
         try:
             return self._sock.recv(size)
+        except BrokenPipeError:  # see `_read`
+            return b""
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
             raise BlockingIOError from error
 
@@ -115,6 +117,8 @@ class TlsSocket:
     def _read(self, buffer: memoryview) -> int:
         try:
             return self._sock.recv_into(buffer)
+        except BrokenPipeError:  # OpenSSL answers the end of the data with an alert, which fails after a shutdown
+            return 0
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
             raise BlockingIOError from error
 

@@ -4,7 +4,7 @@
 #     docker build --build-arg ORCH_URL=URL --tag registry/vision .
 
 # PyTorch's wheels for x86-64 contain the CUDA libraries, and the node supplies the driver.
-FROM python:3.12-slim
+FROM python:3.14-slim
 
 # pip needs git, torch.compile needs a compiler, and NCCL needs the verbs libraries for InfiniBand.
 RUN apt-get update \

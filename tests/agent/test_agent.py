@@ -58,7 +58,7 @@ class Run:
                     continue
                 if self.token.encode() in (entry / "environ").read_bytes():
                     found[int(entry.name)] = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
-            except (OSError, IndexError):
+            except OSError, IndexError:
                 continue
         return found
 

@@ -46,7 +46,7 @@ class FaultyStore(MemoryStore):
 @dataclass(eq=False)
 class State:
     name: str
-    parent: "State | None"
+    parent: State | None
     step: int
     loss: float
     is_final: bool

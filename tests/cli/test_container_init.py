@@ -34,7 +34,7 @@ def states_of_children(pid: int) -> list[str]:
     return [proc.state(int(child)) for child in children]
 
 
-def start(program: str) -> "subprocess.Popen[str]":
+def start(program: str) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, "-c", PROGRAM + program], stdout=subprocess.PIPE, text=True)
 
 

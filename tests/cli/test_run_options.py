@@ -40,6 +40,10 @@ class FakePlugins(Plugins):
             return super().load(kind, name)
         return self
 
+    def choose_telemetry(self, dashboard: str) -> str:
+        self.load("dashboard", dashboard)
+        return "otlp"
+
     def options(self, kind: str, name: str) -> tuple[Option, ...]:
         self.load(kind, name)
         return (Option("ratio", float, 0.01, "share that travels"),) if name == "topk" else ()
@@ -223,7 +227,7 @@ def test_a_module_in_the_working_directory_is_found_without_being_imported(tmp_p
         ("json.nosuch", "there is no module 'json.nosuch' here (-m json.nosuch)"),
         ("outer.inner.nosuch", "there is no module 'outer.inner.nosuch' here (-m outer.inner.nosuch)"),
         ("json.tool.x", "'json.tool' is a module, not a package, so there is no 'json.tool.x' in it"),
-        ("json", "'json' is a package without a __main__.py; name a module in it"),
+        ("email", "'email' is a package without a __main__.py; name a module in it"),
     ],
 )
 def test_a_module_that_is_not_there_is_refused_before_anything_starts(

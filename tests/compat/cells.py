@@ -13,23 +13,19 @@ class Cell:
         name: The library that varies, a dash, and which of its versions this is.
         scripts: Names in `trial.SCRIPTS`.
         packages: pip's requirements. A library without a number is its newest release.
-        conda: conda-forge's packages for an environment of its own. It has PyTorch for CPUs for most Pythons.
+        python: The program that makes an environment of its own. By default it is the present Python.
         is_separate: Whether pip makes an environment of its own. Otherwise `packages` overlay the present one.
     """
 
     name: str
     scripts: tuple[str, ...]
     packages: tuple[str, ...] = ()
-    conda: tuple[str, ...] = ()
+    python: str = ""
     is_separate: bool = False
 
     @property
     def library(self) -> str:
         return self.name.partition("-")[0]
-
-
-def _python(version: str) -> Cell:
-    return Cell(f"python-{version}", ("loop", "accelerate"), ("accelerate",), (f"python={version}", "pytorch=*=cpu*"))
 
 
 CELLS = (
@@ -48,9 +44,9 @@ CELLS = (
     Cell("lightning-middle", ("lightning",), ("lightning==2.5.6",)),
     Cell("lightning-newest", ("lightning",), ("lightning",)),
     Cell("deepspeed-newest", ("deepspeed",), ("deepspeed",)),
-    Cell("torch-oldest", ("loop",), conda=("python=3.11", "pytorch=2.4=cpu*")),
+    Cell("torch-oldest", ("loop",), ("torch==2.9.0",), is_separate=True),
     Cell("torch-newest", ("loop", "accelerate"), ("torch", "accelerate"), is_separate=True),
-    Cell("python-3.11", ("loop", "accelerate")),
-    *map(_python, ("3.12", "3.13", "3.14")),
+    Cell("python-3.14", ("loop", "accelerate")),
+    Cell("python-3.15", ("loop", "accelerate"), ("accelerate",), python="python3.15", is_separate=True),
 )
 BY_NAME = {cell.name: cell for cell in CELLS}

@@ -18,14 +18,10 @@ PIP = ("-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-i
 
 def install(cell: Cell, folder: Path) -> tuple[Path, dict[str, str]]:
     """Install a cell, and return its Python and the variables that it needs. Raises CalledProcessError."""
-    if not (cell.conda or cell.is_separate):
+    if not cell.is_separate:
         return Path(sys.executable), {"PYTHONPATH": str(overlay(cell, folder))} if cell.packages else {}
     prefix = folder / "environment"
-    if cell.conda:
-        channel = ("--override-channels", "--channel", "conda-forge")
-        _run("micromamba", "create", "--yes", "--quiet", "--prefix", prefix, *channel, *cell.conda, "pip")
-    else:
-        _run(sys.executable, "-m", "venv", prefix)
+    _run(cell.python or sys.executable, "-m", "venv", prefix)
     sources = [TREE, *(TREE / "plugins" / name for name in PLUGINS.split())]
     for source in sources:  # hatchling alone is much faster than a build front end
         _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder, cwd=source)

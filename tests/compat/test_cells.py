@@ -16,8 +16,8 @@ def test_the_hugging_face_trainer_and_automatic_saving_work_with_the_oldest_supp
     assert report["versions"]["transformers"] == "5.3.0"
 
 
-@pytest.mark.skipif(not shutil.which("micromamba"), reason="micromamba installs the other Python")
+@pytest.mark.skipif(not shutil.which("python3.15"), reason="needs python3.15")
 def test_a_plain_pytorch_training_loop_works_on_the_newest_supported_python():
-    report = run(BY_NAME["python-3.14"], ("loop",))
+    report = run(BY_NAME["python-3.15"], ("loop",))
     assert report["passed"], report
-    assert report["versions"]["python"].startswith("3.14.")
+    assert report["versions"]["python"].startswith("3.15.")

@@ -16,20 +16,20 @@ from tests.compat.cells import CELLS
 MANUAL = (Path(__file__).parents[2] / "docs/reference/versions.md").read_text()
 
 
-@pytest.mark.parametrize("version", ["2.4.0", "2.13.0+cpu", "2.16.9", "2.5.1.post106"])
+@pytest.mark.parametrize("version", ["2.9.0", "2.13.0+cpu", "2.16.9", "2.9.1.post106"])
 def test_a_pytorch_release_within_the_supported_range_counts_as_tested(version):
     assert is_tested("torch", version)
 
 
-@pytest.mark.parametrize("version", ["2.3.1", "2.99.0", "3.0.0", "2.8.0a0+nv25.06", "2.9.0.dev1+cu130", "unknown"])
+@pytest.mark.parametrize("version", ["2.8.1", "2.99.0", "3.0.0", "2.10.0a0+nv25.06", "2.9.0.dev1+cu130", "unknown"])
 def test_pytorch_development_builds_and_releases_outside_the_supported_range_count_as_untested(version):
     assert not is_tested("torch", version)
 
 
 def test_the_behaviour_of_a_library_is_checked_only_if_orch_was_not_tested_with_its_version():
     needs = Needs(behaviour=lambda: ["a thing"])
-    assert admit("torch", "2.4.0", needs) == ""
-    with pytest.raises(ConfigurationError, match=r'2.99.0 lacks what orch needs: a thing\. .* "torch>=2.4,<2.17"$'):
+    assert admit("torch", "2.9.0", needs) == ""
+    with pytest.raises(ConfigurationError, match=r'2.99.0 lacks what orch needs: a thing\. .* "torch>=2.9,<2.17"$'):
         admit("torch", "2.99.0", needs)
 
 

@@ -98,7 +98,7 @@ def _trial(name: str) -> dict[str, object]:
         shutil.copytree(Path(__file__).with_name("scripts"), scratch, dirs_exist_ok=True)
         try:
             distance = (with_autosave if name in AUTOSAVED else with_run)(Path(scratch), SCRIPTS[name])
-        except (AssertionError, OSError, subprocess.TimeoutExpired):
+        except AssertionError, OSError, subprocess.TimeoutExpired:
             return {"passed": False, "error": traceback.format_exc()[-6000:]}
     return {"passed": distance <= CLOSE, "distance": distance}
 

@@ -121,8 +121,6 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("orch_"):
             raise pickle.UnpicklingError(f"the file needs {module}.{name}")
-        if (module, name) in (("builtins", "getattr"), ("__builtin__", "getattr")):  # early Python 3.11, for an enum
-            return lambda _, member: member
         return _Record if module.partition(".")[0] in FRAMEWORKS else super().find_class(module, name)
 
 

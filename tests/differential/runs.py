@@ -156,7 +156,7 @@ class Runner:
                 self._faults.pop(point)(pid)
 
     @contextmanager
-    def _started(self, *words: str) -> Iterator["subprocess.Popen[bytes]"]:
+    def _started(self, *words: str) -> Iterator[subprocess.Popen[bytes]]:
         with _starting, (self._folder / "output.txt").open("ab") as output:
             process = subprocess.Popen(
                 [sys.executable, *words],

@@ -14,10 +14,10 @@ from orch_runtime.tested_versions import TESTED
 TREE = Path(__file__).parents[2]
 
 
-def test_every_installed_package_declares_support_for_python_3_11_0():
-    """Debian 12 has 3.11.2. With a pin that needs a later one, pip searches for a solution without end."""
+def test_every_installed_package_declares_support_for_python_3_14_0():
+    """With a pin that needs a later patch release than the user has, pip searches for a solution without end."""
     needs = {one.name: one.metadata.get("Requires-Python") or "" for one in distributions()}
-    assert {name: versions for name, versions in needs.items() if "3.11.0" not in SpecifierSet(versions)} == {}
+    assert {name: versions for name, versions in needs.items() if "3.14.0" not in SpecifierSet(versions)} == {}
 
 
 def test_every_dependency_has_a_lower_bound():
@@ -26,7 +26,7 @@ def test_every_dependency_has_a_lower_bound():
     command = [sys.executable, TREE / ".ci" / "oldest.py", *projects]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert "torch==2.4" in done.stdout.split()
+    assert "torch==2.9" in done.stdout.split()
 
 
 @pytest.mark.thorough

@@ -42,18 +42,18 @@ class Site:
         self.hosts, self.folder = hosts, folder
         (folder / "token").write_text(TOKEN)
 
-    def start(self, name: str, host: str, verb: str, *argv: str) -> "subprocess.Popen[bytes]":
+    def start(self, name: str, host: str, verb: str, *argv: str) -> subprocess.Popen[bytes]:
         """`orch VERB ARGV`, with a folder of its own."""
         env = {**os.environ, "ORCH_HOME": str(self.folder / name), "EPOCHS": "1000", "PAUSE": "0.05"}
         with (self.folder / f"{name}.out").open("wb") as out:
             command = [sys.executable, "-m", "orch_core.cli.main", verb, "--token-file", "token", *argv]
             return self.hosts[host].popen(command, env=env, cwd=self.folder, stdout=out, stderr=out)
 
-    def coordinator(self, name: str, host: str, *options: str) -> "subprocess.Popen[bytes]":
+    def coordinator(self, name: str, host: str, *options: str) -> subprocess.Popen[bytes]:
         script = ["--job", "far", "--workers", "2", "--checkpoint", "off"]
         return self.start(name, host, "coordinator", "--id", name, *script, *options, str(SMALL))
 
-    def agent(self, name: str, *options: str) -> "subprocess.Popen[bytes]":
+    def agent(self, name: str, *options: str) -> subprocess.Popen[bytes]:
         join = ["--join", "10.77.0.1:4711", "--host", self.hosts[name].address, "--name", name, "--workers", "1"]
         return self.start(name, name, "agent", *join, *options)
 
@@ -102,7 +102,7 @@ def is_let_in(address: tuple[str, int], known: Identity, silence_s: float) -> bo
                 return sealed.recv(1) != b""
             except TimeoutError:  # a worker waits for what its caller has to say
                 return True
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return False
 
 

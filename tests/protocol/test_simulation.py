@@ -102,7 +102,7 @@ def made(simulation):
 def breaks(simulation):
     try:
         simulation.run()
-    except (AssertionError, LookupError):  # a promise, or what the code itself checks; a KeyError: no such peer
+    except AssertionError, LookupError:  # a promise, or what the code itself checks; a KeyError: no such peer
         return True
     return False
 

@@ -33,24 +33,24 @@ class Site:
         self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
         self.leading_since = 0.0
 
-    def agent(self, name: str, workers: int = 1, *places: str, at: float = 0.0, coming: int = 0) -> "Site":
+    def agent(self, name: str, workers: int = 1, *places: str, at: float = 0.0, coming: int = 0) -> Site:
         offer = Offer(workers, tuple(SlotId(place) for place in places))
         self.agents[AgentId(name)] = Heard(AgentStatus(AgentId(name), 1, name, offer=offer, coming=coming), at, 0.0)
         return self
 
-    def shows(self, worker: str, state: IncarnationState) -> "Site":
+    def shows(self, worker: str, state: IncarnationState) -> Site:
         place = Slot(slot_and_incarnation(WorkerId(worker))[0], WorkerId(worker), state)
         others = tuple(p for p in self.cluster_state.places if p.id != place.id)
         self.cluster_state = replace(self.cluster_state, places=(*others, place))
         return self
 
-    def trains(self, *workers: str) -> "Site":
+    def trains(self, *workers: str) -> Site:
         members = tuple(ViewMember(WorkerId(worker), "") for worker in workers)
         view = View(ViewNumber(2), members, Cause.DEATH, "", at_step=GlobalStep(1), at_s=1.0)
         self.cluster_state = replace(self.cluster_state, views=(view,))
         return self
 
-    def speaks(self, worker: str, at: float) -> "Site":
+    def speaks(self, worker: str, at: float) -> Site:
         status = WorkerStatus(WorkerId(worker), 1, 1, "", "", Phase.STARTING)
         self.workers[status.worker] = Heard(status, at, 0.0)
         return self

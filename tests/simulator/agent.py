@@ -1,5 +1,7 @@
 """The agent: starts workers as the real `children.reconcile` says, reaps them, and reports them."""
 
+from __future__ import annotations
+
 import signal
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -24,7 +26,7 @@ NAME = AgentId("agent")
 class Agent(Client):
     """The only one of its job, or one of several that offers to run some workers."""
 
-    def __init__(self, simulation: "Simulation", name: str = NAME, offer: Offer | None = None) -> None:
+    def __init__(self, simulation: Simulation, name: str = NAME, offer: Offer | None = None) -> None:
         super().__init__(simulation, name, name)
         self.reporter = Reporter(name, AgentId(name), offer)
         self.reporter.started_at = self.world.now

@@ -50,7 +50,7 @@ class Results:
     interrupts: bool = False  # with `stop`: the scripts end within their loops
 
     @property
-    def decided(self) -> "Results":
+    def decided(self) -> Results:
         """Without the sums."""
         return replace(self, digest=None, values=())
 

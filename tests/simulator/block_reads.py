@@ -1,5 +1,7 @@
 """Reads of blocks over simulated connections: the counterpart of `BlockReader`, `BlockServer` and `RequestLinks`."""
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Generator, Iterator
 from typing import TYPE_CHECKING, NamedTuple
@@ -33,7 +35,7 @@ class Request(NamedTuple):
 class BlockReads:
     """One worker's requests for blocks, and its answers to those of other workers."""
 
-    def __init__(self, script: "BlockScript") -> None:
+    def __init__(self, script: BlockScript) -> None:
         self._script = script
         self._worker = script.worker
         self._dialled: dict[WorkerId, Connection] = {}

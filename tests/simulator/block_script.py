@@ -4,6 +4,8 @@ It makes its calls in the order of `BlockOwners` and `BlockTraining`, and places
 `TablePlacement`. Memory limits are not simulated.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
@@ -33,7 +35,7 @@ Gradient = dict[int, tuple[Contribution, ...]]  # by block: the terms, in the or
 class BlockScript(Script):
     """A script whose model has one table, with a block for each entry of `SIZES`."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
         self.versions = BlockVersions[Rows](self.swarm.undo_records)
         self.reads = BlockReads(self)

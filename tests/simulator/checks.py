@@ -3,6 +3,8 @@
 Each is checked where it could be broken: when a document is committed, a plan opened or a step applied, and at the end.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -33,7 +35,7 @@ def hold(truth: bool, promise: str) -> None:
 
 
 class Checks:
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self._begin()
         self.rollbacks: tuple[Rollback, ...] = ()
@@ -112,11 +114,11 @@ class Checks:
         if before is not None and not (recalled and old.forgotten):  # nobody can have gone on there
             self._keeps(old, before, after)
 
-    def _is_replaced(self, worker: "Worker") -> bool:
+    def _is_replaced(self, worker: Worker) -> bool:
         """Return whether a rollback has removed the worker, which may not know that yet."""
         return bool(self.rollbacks) and worker.member.generation < self.rollbacks[-1].generation
 
-    def _takes_part(self, worker: "Worker") -> bool:
+    def _takes_part(self, worker: Worker) -> bool:
         return worker.alive and not self._is_replaced(worker)
 
     def _is_abandoned(self, name: str) -> bool:
@@ -209,11 +211,11 @@ class Checks:
 
     # views
 
-    def hello(self, worker: "Worker", hello: Hello) -> None:
+    def hello(self, worker: Worker, hello: Hello) -> None:
         key = (worker.member.saw, worker.id)
         hold(self.hellos.setdefault(key, hello) == hello, f"a hello is never amended: {hello}")
 
-    def opened(self, worker: "Worker", plan: Plan) -> None:
+    def opened(self, worker: Worker, plan: Plan) -> None:
         world, number = self.simulation.world, plan.view.number
         world.say(
             f"{worker.name} opens view {number} at step {plan.step}: donor {plan.donor}, behind {plan.behind}, "
@@ -285,22 +287,22 @@ class Checks:
 
     # steps
 
-    def pass_started(self, worker: "Worker", step: Step, shard: Shard, shard_state: set[Shard]) -> None:
+    def pass_started(self, worker: Worker, step: Step, shard: Shard, shard_state: set[Shard]) -> None:
         hold(worker.script.steps.fallback is None, f"{worker.name} begins a pass after it has fallen back")
         if self.simulation.swarm.stateful and step > 0 and not self.simulation.restarted:
             lost = worker.script.steps.plan.lost if worker.script.steps.plan is not None else ()
             hold(shard in shard_state or shard in lost, f"{worker.name} lacks the state of shard {shard}")
 
-    def foreseen(self, worker: "Worker", shard: Shard, plan: Plan | None, expected: Shard) -> None:
+    def foreseen(self, worker: Worker, shard: Shard, plan: Plan | None, expected: Shard) -> None:
         """`expected`: what a trip of an ordinary loop got samples of, in that plan's view."""
         if plan is worker.script.steps.plan:
             asked = f"it is asked for {shard} first"
             hold(shard == expected, f"{worker.name} has computed shard {expected} in vain: {asked}")
 
-    def held(self, worker: "Worker", step: Step, shard: Shard) -> None:
+    def held(self, worker: Worker, step: Step, shard: Shard) -> None:
         self.holders.setdefault((step, shard), set()).add(worker.id)
 
-    def applied(self, worker: "Worker", plan: Plan, results: Results, shards: int) -> None:
+    def applied(self, worker: Worker, plan: Plan, results: Results, shards: int) -> None:
         step = results.step
         stop = " (stop)" if results.stop else ""
         self.simulation.world.say(f"{worker.name} applies step {step} in view {plan.view.number}{stop}")
@@ -327,7 +329,7 @@ class Checks:
             near = step < plan.step if theirs is None else theirs >= step - 1  # fed while another waits for the state
             hold(near, f"{worker.name} applies step {step} while {other} of its view is at {theirs}")
 
-    def right(self, worker: "Worker", results: Results, shards: int) -> None:
+    def right(self, worker: Worker, results: Results, shards: int) -> None:
         step, bits, state = results.step, self.simulation.bits, worker.script.state
         hold(self._is_undisturbed(step, state), f"{worker.name} has another State({step})")
         right = bits.expected(step, state, shards)
@@ -337,13 +339,13 @@ class Checks:
         """Where batches were cut anew, members are compared with each other instead."""
         return self.simulation.is_resharded or state == self.simulation.bits.undisturbed(step)
 
-    def nothing_in_vain(self, worker: "Worker", step: Step, others: set[Shard]) -> None:
+    def nothing_in_vain(self, worker: Worker, step: Step, others: set[Shard]) -> None:
         plan = worker.script.steps.plan
         assert plan is not None
         if self.returned.isdisjoint(plan.view.workers):  # its shards went to others when it left
             hold(not others, f"no shard is computed twice: {worker.name} holds {others} of step {step}")
 
-    def took(self, worker: "Worker", how: str, step: Step, state: Digest) -> None:
+    def took(self, worker: Worker, how: str, step: Step, state: Digest) -> None:
         self.simulation.world.say(f"{worker.name} {how} State({step})")
         hold(self._is_undisturbed(step, state), f"{worker.name} {how} another State({step})")
 
@@ -361,7 +363,7 @@ class Checks:
 
     # parameters with owners
 
-    def updates(self, worker: "Worker", step: Step) -> None:
+    def updates(self, worker: Worker, step: Step) -> None:
         """An optimizer is about to be stepped, before the exchange of new values that is `step`."""
         script, simulation = worker.script, self.simulation
         if simulation.is_resharded:
@@ -377,7 +379,7 @@ class Checks:
         hold(first == tuple(holders), f"all members know the same holders in step {step}: {first} and {holders}")
         hold(all(holders), f"every parameter has a holder in step {step}: {holders}")
 
-    def gives_up(self, worker: "Worker") -> None:
+    def gives_up(self, worker: Worker) -> None:
         """It gives way, because nobody is said to have the optimizer state of some parameter. Some may have been put
         out of the view, because they did not answer."""
         view = worker.member.view
@@ -395,7 +397,7 @@ class Checks:
             f"{worker.name} gives way, although {[w.name for w in having]} have all optimizer state",
         )
 
-    def drops(self, worker: "Worker", index: int) -> None:
+    def drops(self, worker: Worker, index: int) -> None:
         """Its optimizer state of a parameter."""
         plan = worker.script.steps.plan
         assert plan is not None
@@ -403,7 +405,7 @@ class Checks:
         kept = any(index in other.script.ownership.held or not other.alive for other in others)
         hold(kept, f"{worker.name} drops the optimizer state of parameter {index}, and nobody else has it")
 
-    def drops_block(self, worker: "Worker", block: int) -> None:
+    def drops_block(self, worker: Worker, block: int) -> None:
         """Check that another copy remains, and not only on a member that must exit because it has missed a step."""
         plan = worker.script.steps.plan
         assert plan is not None
@@ -414,7 +416,7 @@ class Checks:
 
     # the end
 
-    def agreed(self, worker: "Worker") -> None:
+    def agreed(self, worker: Worker) -> None:
         """Check an end of training that a member has reached without a leader."""
         result, members = worker.exit_report.result, worker.exit_report.members
         assert result is not None
@@ -430,7 +432,7 @@ class Checks:
         hold(any(slot_and_incarnation(w)[0] == MAIN for w in members), "an end without a leader has the main worker")
         self.finished = self.finished or result
 
-    def rest(self, worker: "Worker") -> None:
+    def rest(self, worker: Worker) -> None:
         """The script's code after the loops runs."""
         finished = self.finished
         hold(finished is not None, f"{worker.name} runs the rest before the end")
@@ -441,7 +443,7 @@ class Checks:
         self._runs_end_rightly(worker, finished)
         self.rested += 1
 
-    def _runs_end_rightly(self, worker: "Worker", finished: Finished) -> None:
+    def _runs_end_rightly(self, worker: Worker, finished: Finished) -> None:
         """Check that the code after the loops runs on all members or on none, and only if the user wants that."""
         swarm, script = self.simulation.swarm, worker.script
         agreed = self._runs_end.setdefault((worker.member.saw, finished.steps), script.runs_end)

@@ -5,6 +5,8 @@ off while a commit is under way, the commit may or may not have happened. A stal
 The leader drives the real `LeaderState`, as `coordinator/leader_loop.py` does.
 """
 
+from __future__ import annotations
+
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +32,7 @@ ROUTINE_DELAY_S = 0.0  # until the rules see a routine status; in a real job it 
 class Register:
     """The replicated document."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.world = simulation.world
         self.cluster_state: ClusterState | None = None
@@ -45,7 +47,7 @@ class Register:
         self.coordinators = [Coordinator(self, f"c{i}") for i in range(first, first + count)]
         self._elect_after(0.01)
 
-    def healthy(self) -> "list[Coordinator]":
+    def healthy(self) -> list[Coordinator]:
         return [c for c in self.coordinators if c.alive and not c.frozen and not c.isolated]
 
     @property
@@ -56,19 +58,19 @@ class Register:
         """Something happened to a coordinator: the others will look for a leader."""
         self._elect_after(delay)
 
-    def propose(self, leader: "Coordinator", term: int, cluster_state: ClusterState) -> None:
+    def propose(self, leader: Coordinator, term: int, cluster_state: ClusterState) -> None:
         if term == self.term:
             self._uncertain = cluster_state
         self.world.after(
             self.simulation.swarm.commit_s * (0.5 + self.world.rng.random()), self._resolve, leader, term, 0.0
         )
 
-    def isolate(self, leader: "Coordinator") -> None:
+    def isolate(self, leader: Coordinator) -> None:
         """CheckQuorum: a leader that hears no majority steps down."""
         leader.isolated = True
         leader.later(CHECK_QUORUM_S, leader.check_quorum, leader.term)
 
-    def rejoin(self, coordinator: "Coordinator") -> None:
+    def rejoin(self, coordinator: Coordinator) -> None:
         """Its links to the others are back, and it hears of newer terms."""
         coordinator.isolated = False
         if coordinator.term and coordinator.term != self.term:
@@ -78,12 +80,12 @@ class Register:
         """The only coordinator has died, and its log is gone."""
         self.cluster_state, self._uncertain, self.term, self.leader = None, None, 0, None
 
-    def restart(self, dead: "Coordinator") -> None:
+    def restart(self, dead: Coordinator) -> None:
         if dead in self.coordinators:  # else it is back already
             self.coordinators[self.coordinators.index(dead)] = Coordinator(self, dead.name)
             self.fault(0.05)
 
-    def _resolve(self, leader: "Coordinator", term: int, waited: float) -> None:
+    def _resolve(self, leader: Coordinator, term: int, waited: float) -> None:
         if term != self.term:
             leader.later(0.0, leader.lose, term)
             return
@@ -311,7 +313,7 @@ class Client(Process):
     """What workers and agents have in common: a stream to the leader. They dial again and again, and send the whole
     status on each new connection."""
 
-    def __init__(self, simulation: "Simulation", name: str, host: str) -> None:
+    def __init__(self, simulation: Simulation, name: str, host: str) -> None:
         super().__init__(simulation.world, name, host)
         self.simulation = simulation
         self.cluster_state: ClusterState | None = None

@@ -1,5 +1,7 @@
 """The nemesis: injects the faults that the swarm has chosen into a simulated job, until faults stop."""
 
+from __future__ import annotations
+
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
@@ -14,7 +16,7 @@ NOT_TIMED = ("kill at points", "late reaping", "slow network", "slow user code",
 
 
 class Nemesis:
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.world: World = simulation.world
         self.swarm = simulation.swarm

@@ -1,6 +1,8 @@
 """How a joining worker gets the state before it is a member, over simulated links. The rules are those of the
 workers."""
 
+from __future__ import annotations
+
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -49,7 +51,7 @@ class Label(NamedTuple):
 class Feeds:
     """A member's end."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.swarm = worker.simulation.swarm
         self.held = False  # set by a scenario: its threads do not run
@@ -137,7 +139,7 @@ class Feeds:
 class Following:
     """A joining worker's end. Begins when its script is ready and a document shows a view without it."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.follower = Joiner(worker.id)
         self.link: Connection | None = None

@@ -1,5 +1,7 @@
 """The history of a simulated job, as `orch history` derives it from the committed events, and the checks on it."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.cluster_state import ClusterState
@@ -13,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class History:
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
         self.events = MergedEvents()
 

@@ -1,5 +1,7 @@
 """A worker's links to the other members of its views: dialling, the frames that wait for that, and lost links."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
@@ -20,7 +22,7 @@ class OnDemand(NamedTuple):
 class Links:
     """The counterpart of `Peers`. A link's label is its view, the worker that has dialled and the one that answers."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker, self.world = worker, worker.world
         self.outgoing: dict[Key, Connection] = {}
         self.incoming: dict[Key, Connection] = {}

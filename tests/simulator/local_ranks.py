@@ -4,6 +4,8 @@ They run the tasks of rank 0's script, so only their exchanges are simulated: wh
 the same with the same rank of the other workers, at its own pace. Catching up outside a view is not simulated by rank.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,7 +35,7 @@ class RankLink(NamedTuple):
 class Exchange:
     """One rank's part in an exchange, which is complete when it has sent everything and `missing` is empty."""
 
-    group: "Group"
+    group: Group
     frame: tuple[str, Step]
     unsent: set[WorkerId]
     missing: set[WorkerId]
@@ -48,7 +50,7 @@ class Rank:
 
 
 class LocalRanks:
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker, self.world = worker, worker.world
         self.ranks = [Rank(number) for number in range(1, worker.simulation.swarm.processes)]
         self._links: dict[RankLink, Connection] = {}  # in both directions
@@ -56,7 +58,7 @@ class LocalRanks:
 
     # the script's thread
 
-    def begin(self, group: "Group", kind: str, step: Step, to: Collection[int], sources: Collection[int]) -> None:
+    def begin(self, group: Group, kind: str, step: Step, to: Collection[int], sources: Collection[int]) -> None:
         """Let every rank send a frame to the members `to`, and receive one from each of `sources`."""
         workers = group.plan.view.workers
         for rank in self.ranks:

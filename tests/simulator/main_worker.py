@@ -1,5 +1,7 @@
 """Scripts whose main worker has duties: their set-ups, the code that only the main worker runs, and their promises."""
 
+from __future__ import annotations
+
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -24,7 +26,7 @@ FOLDER = "folder"  # the name of the decision; each worker proposes its own id
 class Setup:
     """The part of one worker's script that precedes its loops."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.folder: str | None = None
 
@@ -32,7 +34,7 @@ class Setup:
     def proposals(self) -> tuple[tuple[str, str], ...]:
         return () if self.folder is None or self._decided is not None else ((FOLDER, self.folder),)
 
-    def run(self) -> Generator[float | None, None, None]:
+    def run(self) -> Generator[float | None]:
         """Settle the folder with the leader, and make the script fail by chance."""
         worker, simulation = self.worker, self.worker.simulation
         swarm = simulation.swarm
@@ -64,7 +66,7 @@ class MainFiles:
 class MainCode:
     """The code that only the main worker runs after some steps, and the rules of `orch_runtime`'s `MainCode`."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.missed_work: MissedWork | None = None
         self._files = worker.simulation.duty_checks.files
@@ -72,7 +74,7 @@ class MainCode:
         self._has_arrived = False
         self._is_frozen = False
 
-    def run(self) -> Generator[float | None, None, None]:
+    def run(self) -> Generator[float | None]:
         """Run the code that follows the step just applied, and record that it is complete."""
         if not self._every:
             return
@@ -82,7 +84,7 @@ class MainCode:
             self._files.rows.add(self._step)
         self._record()
 
-    def arrive(self) -> Generator[float | None, None, None]:
+    def arrive(self) -> Generator[float | None]:
         """Report code that no main worker has completed, if this one has just received its first state."""
         worker, files = self.worker, self._files
         if not self._every or self._has_arrived or worker.script.steps.loop.applied is None:
@@ -119,11 +121,11 @@ class MainCode:
 class DutyChecks:
     """The promises to a script whose main worker has duties."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation, self.swarm = simulation, simulation.swarm
         self.files = MainFiles()
 
-    def reduces(self, worker: "Worker", plan: Plan, step: Step) -> None:
+    def reduces(self, worker: Worker, plan: Plan, step: Step) -> None:
         """Check a member that begins to reduce a training step."""
         members = [self.simulation.workers[one] for one in plan.view.workers]
         folders = {member.setup.folder for member in members}

@@ -65,7 +65,7 @@ class Host:
 class Group(ReplicaMembership):
     """A consensus group, as its current leader sees it."""
 
-    world: "World"
+    world: World
     state: ClusterState
     voters: set[str]
     learners: set[str] = field(default_factory=set)

@@ -10,7 +10,6 @@ A scenario says when what is done, mostly in conditions and actions that this fi
 
 import random
 from collections.abc import Callable
-from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.cursor import ExchangeKind
@@ -25,9 +24,9 @@ from tests.simulator.world import Process, Violation
 
 LONG_S = 60.0  # faults of a scenario end by themselves, or here
 
-Condition: TypeAlias = Callable[[], bool]
-Action: TypeAlias = Callable[[], object]
-Way: TypeAlias = tuple[str, str]  # from one host to another
+type Condition = Callable[[], bool]
+type Action = Callable[[], object]
+type Way = tuple[str, str]  # from one host to another
 
 
 class Play:
@@ -307,7 +306,7 @@ class Play:
         return {worker for plan in self.plans() for worker in plan.without_state}
 
 
-Story: TypeAlias = Callable[[Play], None]
+type Story = Callable[[Play], None]
 SCENARIOS: dict[str, Callable[..., Simulation]] = {}  # each takes a seed, and perhaps what prints a trace
 
 

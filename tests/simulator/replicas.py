@@ -3,6 +3,8 @@
 `Script.state` stays that of an undisturbed run. `Replica.rounding` is what the kernels have added to it.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
@@ -19,7 +21,7 @@ Said = tuple[Stamp, int]  # a stamp and the rounding of its state
 class Replica:
     """One worker's hardware, and its effects on the state."""
 
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker, self.hardware = worker, number_of(worker.member.hardware)
         self.lineage = Lineage(may_drift=bool(worker.simulation.swarm.align_every))
         self.rounding = self.hardware  # of the initial state

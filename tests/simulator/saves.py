@@ -1,6 +1,8 @@
 """Checkpoints in virtual time: stores, and how a worker writes to one beside its script. The rules are those of the
 workers."""
 
+from __future__ import annotations
+
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -39,7 +41,7 @@ class Store:
 class Saves:
     """A worker's end."""
 
-    def __init__(self, worker: "Worker", number: int) -> None:
+    def __init__(self, worker: Worker, number: int) -> None:
         """`number`: of its store; 0: it has none."""
         self.worker, self.number = worker, number
         self.store = worker.simulation.stores.setdefault(number, Store())

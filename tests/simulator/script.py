@@ -4,6 +4,8 @@ A generator that yields how long something takes, or None to wait until somethin
 machine says what happens next, as in a worker.
 """
 
+from __future__ import annotations
+
 from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -30,7 +32,7 @@ from tests.simulator.world import Violation
 if TYPE_CHECKING:
     from tests.simulator.worker import Worker
 
-Incarnation = Generator[float | None, None, None]
+Incarnation = Generator[float | None]
 
 
 class ViewBroken(Exception):
@@ -62,7 +64,7 @@ class Part(NamedTuple):
 
 
 class Script:
-    def __init__(self, worker: "Worker") -> None:
+    def __init__(self, worker: Worker) -> None:
         self.worker = worker
         self.bits = worker.simulation.bits
         self.swarm = worker.simulation.swarm

@@ -3,6 +3,8 @@
 The digest of a version says how it behaves. All versions compute the same bits, so that the other checks still apply.
 """
 
+from __future__ import annotations
+
 from collections.abc import Generator
 from typing import TYPE_CHECKING
 
@@ -47,7 +49,7 @@ def request(digest: str, timeout_s: float = 30.0) -> dict[str, str]:
 class Code:
     """The version that one worker runs, and its waits for an update."""
 
-    def __init__(self, worker: "Worker", version: CodeVersion = OLD) -> None:
+    def __init__(self, worker: Worker, version: CodeVersion = OLD) -> None:
         self.worker, self.digest = worker, version.digest
         self.failure: Failure | None = None
         self.held: Hold | None = None
@@ -59,7 +61,7 @@ class Code:
         is_member = self.digest == ENDS_IN_A_VIEW and self.worker.script.steps.view.ready_in is not None
         return is_member or self.digest == "ends its loops"
 
-    def run(self, place: str) -> Generator[float | None, None, None]:
+    def run(self, place: str) -> Generator[float | None]:
         """Fail at this place of the script, if the version does."""
         how, _, where = self.digest.partition(" ")
         if (place, self.worker.place) == ("at start", SLOW.get(self.digest)):
@@ -77,7 +79,7 @@ class Code:
         self.worker.exit({"raises": 1, "crashes": -11, "exits": 0}[how])
         raise Killed
 
-    def wait(self, copied: int) -> Generator[float | None, None, None]:
+    def wait(self, copied: int) -> Generator[float | None]:
         """Serve the state for as long as an update holds the worker, as `UpdateHold` does."""
         worker, script = self.worker, self.worker.script
         steps, number = script.steps, script.course.number
@@ -105,7 +107,7 @@ class Code:
 class UpdateChecks:
     """The promises of an update, which hold whatever fails meanwhile."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
 
     def committed(self, old: ClusterState, new: ClusterState) -> None:
@@ -120,7 +122,7 @@ class UpdateChecks:
         expected = update.code if update.stage in (UpdateStage.TRYING, UpdateStage.DONE) else update.old_code
         hold(new.job.code == expected, f"the job has the code {new.job.code} while its update is {update.stage}")
 
-    def applied(self, worker: "Worker", plan: Plan, step: Step) -> None:
+    def applied(self, worker: Worker, plan: Plan, step: Step) -> None:
         cluster_state = self.simulation.register.cluster_state
         if cluster_state is None or (update := cluster_state.update) is None:
             return
@@ -135,14 +137,14 @@ class UpdateChecks:
             is_first = number <= update.step + 1
             hold(is_first, f"{worker.name} has reached step {step} with code that is still on trial")
 
-    def writes(self, worker: "Worker") -> None:
+    def writes(self, worker: Worker) -> None:
         """Check a worker that begins to write a part of a checkpoint."""
         cluster_state = self.simulation.register.cluster_state
         if cluster_state is not None and (update := cluster_state.update) and update.stage is not UpdateStage.DONE:
             is_new = update.step is not None and worker.member.generation == update.generation
             hold(not is_new, f"{worker.name} writes a checkpoint with code that is on trial or has failed")
 
-    def rest(self, worker: "Worker") -> None:
+    def rest(self, worker: Worker) -> None:
         """Check a worker that runs the script's code after its loops."""
         cluster_state = self.simulation.register.cluster_state
         if cluster_state is not None and cluster_state.update is not None and cluster_state.job.code is not None:

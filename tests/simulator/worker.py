@@ -1,5 +1,7 @@
 """A worker process: the keeper with the real `Member`, its links to peers, and the script's thread."""
 
+from __future__ import annotations
+
 from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
@@ -45,7 +47,7 @@ IRREGULAR = Training(epochs=1, samples=0, batch_size=1, regular=False)
 
 
 class Worker(Client):
-    def __init__(self, simulation: "Simulation", worker: WorkerId, pid: int, host: str) -> None:
+    def __init__(self, simulation: Simulation, worker: WorkerId, pid: int, host: str) -> None:
         self.place: SlotId = slot_and_incarnation(worker)[0]
         super().__init__(simulation, worker, host)
         self.id = worker
@@ -254,7 +256,7 @@ class Worker(Client):
         running = (other for other in self._probed() if other.alive and not other.frozen)
         return [other.id for other in running if accepts(self.host, other.host) and accepts(other.host, self.host)]
 
-    def _probed(self) -> "list[Worker]":
+    def _probed(self) -> list[Worker]:
         cluster_state, me = self.cluster_state, ViewMember(self.id, self.address)
         if cluster_state is None:
             return []

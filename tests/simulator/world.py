@@ -28,7 +28,7 @@ FIN = object()  # the last thing that comes out of a connection that was closed 
 class Process:
     """Something that runs: events come to it one at a time, wait while it is frozen, and are lost when it is dead."""
 
-    def __init__(self, world: "World", name: str, host: str) -> None:
+    def __init__(self, world: World, name: str, host: str) -> None:
         self.world = world
         self.name = name
         self.host = host
@@ -37,10 +37,10 @@ class Process:
         self.connections: dict[Connection, None] = {}
         self._waiting: list[tuple[Action, tuple[Any, ...]]] = []
 
-    def receive(self, connection: "Connection", payload: Any) -> None:
+    def receive(self, connection: Connection, payload: Any) -> None:
         """Something has come out of a connection."""
 
-    def lost(self, connection: "Connection") -> None:
+    def lost(self, connection: Connection) -> None:
         """A connection was closed by the other side, or reset."""
 
     def point(self, name: str) -> None:
@@ -96,7 +96,7 @@ class Connection:
 
     __slots__ = ("_closed", "_held", "_last", "broken", "ends", "frames", "label", "silent_at", "world")
 
-    def __init__(self, world: "World", a: Process, b: Process, label: Any) -> None:
+    def __init__(self, world: World, a: Process, b: Process, label: Any) -> None:
         self.world = world
         self.ends = (a, b)
         self.label = label  # for the two ends

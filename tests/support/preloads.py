@@ -3,6 +3,8 @@
 Importing transformers or Lightning takes twice as long as importing torch, and longer than most tests train.
 """
 
+from __future__ import annotations
+
 import ast
 import contextlib
 import itertools
@@ -34,7 +36,7 @@ def modules_for(command: Sequence[str], folder: str, environment: Mapping[str, s
     return tuple(dict.fromkeys((*modules, *environment.get(VARIABLE, "").split())))
 
 
-def use(monkeypatch: "pytest.MonkeyPatch", library: str) -> None:
+def use(monkeypatch: pytest.MonkeyPatch, library: str) -> None:
     """Preload a library for the scripts of a test, which import it only after other statements."""
     monkeypatch.setenv(VARIABLE, " ".join(LIBRARIES[library]))
 

@@ -21,7 +21,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import Unreachable
@@ -32,8 +32,6 @@ from orch_testing.polling import wait_until
 
 JOB = "far"
 GRACE_S = 10.0  # from SIGTERM to SIGKILL, at the end of a test
-
-T = TypeVar("T")
 
 
 class SeveralHosts:
@@ -130,7 +128,7 @@ class SeveralHosts:
     def wait_until_told(self, name: str, words: str) -> None:
         self.until(repr(words), lambda: words in self.output(name))
 
-    def until(self, what: str, look: Callable[[], T | None]) -> T:
+    def until[T](self, what: str, look: Callable[[], T | None]) -> T:
         """Poll `look` and return its first true result."""
         return wait_until(look, lambda: "\n".join([what, *self.outputs()]), timeout_s=HANG_S, interval_s=POLL_S)
 

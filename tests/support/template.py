@@ -116,7 +116,7 @@ def _end(code: int) -> NoReturn:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             code = UNFLUSHED
     if code < 0:
         signal.signal(-code, signal.SIG_DFL)

@@ -115,7 +115,7 @@ class Template:
             names.remove("PYTHONPATH")
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
 
-    def with_settings(self, command: Sequence[str], environment: Mapping[str, str]) -> "Template":
+    def with_settings(self, command: Sequence[str], environment: Mapping[str, str]) -> Template:
         """Return a template with the timeout factor of `environment`, and the allocator of the command's workers."""
         usual = SHARDED_MODELS if SHARDED_JOB.search(" ".join(command)) else ""
         changed = (
@@ -130,7 +130,7 @@ class Template:
             other._environment, other._parent = self._environment | changed, self._parent
         return self._derived[key]
 
-    def preloading(self, modules: Sequence[str], environment: Mapping[str, str]) -> "Template":
+    def preloading(self, modules: Sequence[str], environment: Mapping[str, str]) -> Template:
         """Return a template that has also imported `modules`, with those variables of `environment` that they read."""
         if self._is_of_job or not modules:  # a job's template has the modules of its script already
             return self

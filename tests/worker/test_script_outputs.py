@@ -5,6 +5,7 @@ import glob
 import gzip
 import multiprocessing
 import os
+import pickle
 import shutil
 import subprocess
 import time
@@ -1061,7 +1062,7 @@ def test_an_error_that_another_workers_use_of_the_path_explains_names_a_remedy(j
             job.train()
             exec(second)
 
-    with pytest.raises((OSError, EOFError, ZeroDivisionError)) as raised:
+    with pytest.raises((OSError, EOFError, pickle.UnpicklingError, ZeroDivisionError)) as raised:
         fail()
     notes = getattr(raised.value, "__notes__", [])
     assert [remedy in note and "every worker runs" in note for note in notes] == ([True] if remedy else [])

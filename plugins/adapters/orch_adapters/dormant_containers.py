@@ -93,7 +93,7 @@ class DormantContainers:
         self._excluded: dict[Path, int] = {}  # the ids of containers that have changed, or that do not qualify
         self._steps = 0
 
-    def begin_step(self) -> "QuickSnapshot":
+    def begin_step(self) -> QuickSnapshot:
         """Return a snapshot for a new step, and let containers become dormant that have stayed unchanged."""
         self._steps += 1
         self._review_candidates()
@@ -101,7 +101,7 @@ class DormantContainers:
         self._record_candidates(snapshot)
         return snapshot
 
-    def snapshot(self) -> "QuickSnapshot":
+    def snapshot(self) -> QuickSnapshot:
         """Return a snapshot of the script's variables without the contents of dormant containers."""
         self._wake_changing()
         return QuickSnapshot(self._objects, self._omissions, self._dormant, self._wake)
@@ -177,7 +177,7 @@ class DormantContainers:
         if quiet:
             self._set_dormant(self._dormant | quiet)
 
-    def _record_candidates(self, snapshot: "QuickSnapshot") -> None:
+    def _record_candidates(self, snapshot: QuickSnapshot) -> None:
         table = snapshot.table
         for path, (contents, _) in [*self._candidates.items()]:
             if path not in table.entries or table.entries[path].value is not contents.value:

@@ -137,7 +137,7 @@ class Evidence:
         """Return whether the tests so far leave a way to split a step such that every shard gets some samples."""
         return bool(self.whole and (self.split or micro_batches >= shards))
 
-    def refutes(self, earlier: "Evidence", division: Division) -> str:
+    def refutes(self, earlier: Evidence, division: Division) -> str:
         """Return the name of a value that past steps turn out to have merged wrongly across shards, or "" if none.
 
         `earlier` holds the test findings from which those steps chose their gradient weights and their merge rules,

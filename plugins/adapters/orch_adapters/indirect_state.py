@@ -142,7 +142,7 @@ class IndirectState:
             if not isinstance(holder, SamplerSettings) or holder.is_observed:
                 by_scope[path[0]][path] = change
         handles = {path for path in self._unset if path not in entries or _is_unsendable(state["changes"], path)}
-        sent = Changes()
+        sent: Changes = {}
         lost = [self._shown(path) for path in advanced(*self._iterators) if path not in self._counters]
         for scope, changes in by_scope.items():
             if _can_send(changes) and not any(path[0] == scope for path in handles):

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 
@@ -34,8 +34,6 @@ from orch_runtime.api.training import (
     with_secrets,
     without_secrets,
 )
-
-T = TypeVar("T")
 
 POLL_S = 0.02
 
@@ -60,7 +58,7 @@ def wait_for_main() -> None:
         pass
 
 
-def from_main(value: T) -> T:
+def from_main[T](value: T) -> T:
     """Broadcast `value` from the main worker (rank 0) through a file, and return the broadcast value.
 
     A replacement of the main worker also receives the original value.

@@ -55,7 +55,7 @@ class Parts:
         key_lists = [_keys(value) for value in self.values]
         return key_lists[0] if all(keys == key_lists[0] for keys in key_lists) else None
 
-    def item(self, key: Any) -> "Parts":
+    def item(self, key: Any) -> Parts:
         before = self.before[key] if key in (_keys(self.before) or ()) else None
         return Parts(f"{self.name}[{key!r}]", [value[key] for value in self.values], before, self.counts)
 

@@ -88,7 +88,7 @@ class MicroBatches:
         """
         try:
             copies = copy.deepcopy([*samples])
-        except (TypeError, RuntimeError):
+        except TypeError, RuntimeError:
             copies = [*samples]
         return moved(self._collate(copies), self._session.device, pin=False)
 
@@ -200,12 +200,9 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
         self._collate = options["collate_fn"]
         self.size = size
         self._collates_later = accumulation > 1
-        super().__init__(
-            dataset,
-            size * accumulation * (ranks or 1),
-            **session.loader_arguments(),
-            **options | ({"collate_fn": list} if self._collates_later else {}),
-        )
+        if self._collates_later:
+            options["collate_fn"] = list
+        super().__init__(dataset, size * accumulation * (ranks or 1), **session.loader_arguments(), **options)
 
     def _moved(self, loaded: Any) -> Any:
         return loaded if self._collates_later else super()._moved(loaded)

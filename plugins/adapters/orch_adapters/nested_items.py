@@ -8,7 +8,7 @@ already has, and the receiver puts its own objects into the list.
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -18,9 +18,9 @@ from orch_adapters.variable_table import SCALARS, Kind, Path, Table
 
 MAX_DEPTH = 3
 
-Keys: TypeAlias = tuple[Any, ...]  # the indices and keys that lead from a value to one of its items
+type Keys = tuple[Any, ...]  # the indices and keys that lead from a value to one of its items
 #: For an item: its keys when training began, if it was there, and its own path in the table, if it has one.
-Links: TypeAlias = dict[Keys, tuple[Keys | None, Path | None]]
+type Links = dict[Keys, tuple[Keys | None, Path | None]]
 
 
 class NestedItems:

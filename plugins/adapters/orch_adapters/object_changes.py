@@ -7,7 +7,7 @@ import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Packer, copied
 
 #: By path: one of the operations below, and its value.
-Changes: TypeAlias = dict[Path, tuple[str, Any]]
+type Changes = dict[Path, tuple[str, Any]]
 
 BIND = "bind"
 OVERWRITE = "overwrite"
@@ -266,7 +266,7 @@ def can_send(value: Any, limit_bytes: float) -> bool:
     packer = Packer()
     try:
         packer.pack(value, "")
-    except (ConfigurationError, TypeError):
+    except ConfigurationError, TypeError:
         return False
     return sum(tensor.nbytes for tensor in packer.tensors) <= limit_bytes
 

@@ -49,7 +49,7 @@ class Outcome:
     results: Mapping[str, Any] = field(default_factory=dict)
     changes: Changes = field(default_factory=dict)
     counts: Mapping[str, float] = field(default_factory=dict)
-    parts: Sequence["Outcome"] = ()
+    parts: Sequence[Outcome] = ()
 
     @property
     def size(self) -> int:

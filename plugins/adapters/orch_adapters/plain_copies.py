@@ -8,9 +8,7 @@ orch. So each addition is replaced by what the script would have without orch. S
 import copy
 import operator
 from collections.abc import Callable
-from typing import Any, ClassVar, Self, SupportsIndex, TypeVar
-
-T = TypeVar("T")
+from typing import Any, ClassVar, Self, SupportsIndex
 
 
 class StandsIn:
@@ -67,7 +65,7 @@ class MixedIn:
         return {name: value for name, value in state.items() if name not in self.added_attributes}
 
 
-def _shallow_copy(instance: T) -> T:
+def _shallow_copy[T](instance: T) -> T:
     """Return a copy that shares all attributes with `instance`, and so still belongs to the job."""
     duplicate = object.__new__(type(instance))
     vars(duplicate).update(vars(instance))

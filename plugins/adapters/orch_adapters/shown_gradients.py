@@ -28,7 +28,7 @@ class Use(Enum):
 class _Alias(Tensor):
     """A view of a gradient that notifies the active :class:`ShownGradients` whenever an operation uses it."""
 
-    shown: ClassVar["ShownGradients | None"] = None
+    shown: ClassVar[ShownGradients | None] = None
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

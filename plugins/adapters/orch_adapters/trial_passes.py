@@ -11,7 +11,7 @@ import contextlib
 import io
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,7 +35,7 @@ SKETCHED = 256  # roughly how many elements of each tensor are compared
 #: Runs forward and backward for pieces one after the other, and then undoes what they have changed.
 RunPieces = Callable[[Sequence[Piece]], list[Outcome]]
 #: The samples of a run: for each of its pieces, the number of a micro-batch and positions in that micro-batch.
-Selection: TypeAlias = tuple[tuple[int, range], ...]
+type Selection = tuple[tuple[int, range], ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class TrialRun:
         )
 
     @classmethod
-    def unpacked(cls, packed: Sequence[Any]) -> "TrialRun":
+    def unpacked(cls, packed: Sequence[Any]) -> TrialRun:
         rows, *others = packed
         return cls([Outcome(*row) for row in rows], *others)
 
@@ -84,7 +84,7 @@ class StepPass(NamedTuple):
     run: TrialRun
 
     @classmethod
-    def of(cls, prepared: Prepared, pieces: Sequence[Piece], outcomes: list[Outcome]) -> "StepPass | None":
+    def of(cls, prepared: Prepared, pieces: Sequence[Piece], outcomes: list[Outcome]) -> StepPass | None:
         """Return a record of the inputs and results of the training pass that has just run.
 
         orch tests whether splitting a batch changes its results, and the record saves that test from computing the same
@@ -191,10 +191,9 @@ def sandbox(
     if offloads:
         outside = [None if gradient is None else gradient.cpu() for gradient in outside]
     mode = ConstantRandomness()  # type: ignore[no-untyped-call]
-    stance = getattr(torch.compiler, "set_stance", lambda name: contextlib.nullcontext())
     session.seed_generators(0)
     try:
-        with contextlib.redirect_stdout(io.StringIO()), stance("force_eager"):
+        with contextlib.redirect_stdout(io.StringIO()), torch.compiler.set_stance("force_eager"):
             with mode if intercepts else contextlib.nullcontext():
                 yield mode
     finally:

@@ -5,7 +5,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor
 from orch_adapters.variable_holders import SlottedAttributes
 
 #: A scope's name, then attribute or variable names (str) and keys of items (a tuple of one key).
-Path: TypeAlias = tuple[Any, ...]
+type Path = tuple[Any, ...]
 
 SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 COLLECTIONS = (list, tuple, set, frozenset, deque)

@@ -43,8 +43,8 @@ def watch():
     yield watch
     for events in made:
         events.stop()
-    for tool in line_events.SPARE_TOOLS if line_events.MONITORING else ():
-        line_events.MONITORING.free_tool_id(tool)
+    for tool in line_events.SPARE_TOOLS:
+        sys.monitoring.free_tool_id(tool)
     sys.settrace(before)
 
 

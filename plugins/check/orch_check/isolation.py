@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -30,8 +30,6 @@ WARNINGS = {
     sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths, and can use the network",
     sandbox.NONE: "without isolation the script can overwrite your files, and can use the network",
 }
-
-Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +64,7 @@ class Sandbox:
         environment: Mapping[str, str],
         directory: str | None = None,
         descriptors: Sequence[int] = (),
-    ) -> Iterator["subprocess.Popen[bytes]"]:
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """Start `command` in the sandbox, and kill it with all its descendants at the end of the block."""
         with (folder / sandbox.SHARED / OUTPUT).open("wb") as output:
             process = subprocess.Popen(
@@ -87,7 +85,7 @@ class Sandbox:
             _kill_marked(f"{MARKER}={folder}")
 
 
-def isolation_options(command: Callback) -> Callback:
+def isolation_options[Callback: Callable[..., Any]](command: Callback) -> Callback:
     """Add the options `--allow-network` and `--isolation` to a click command."""
     network = click.option(
         "--allow-network", is_flag=True, help="Let the script download or stream. Known trackers stay off."

@@ -127,7 +127,7 @@ def _job(setup: Setup, instructions: Instructions) -> list[str]:
 
 
 def _follow(
-    process: "subprocess.Popen[bytes]",
+    process: subprocess.Popen[bytes],
     reader: TraceReader,
     places: set[str],
     timeout_s: float,

@@ -75,7 +75,7 @@ class Step:
     batches: list[int] = field(default_factory=list)  # otherwise, the sizes of the batches read for this step
     has_computed: bool = True  # this worker has computed a part of the gradient
 
-    def summed(self) -> "Step":
+    def summed(self) -> Step:
         """Return this step with one sketch for all parameters, which keeps the trace of a long run small."""
         return replace(
             self,
@@ -85,7 +85,7 @@ class Step:
             initial=_sum(self.initial),
         )
 
-    def with_logged(self, is_kept: Callable[[str], bool]) -> "Step":
+    def with_logged(self, is_kept: Callable[[str], bool]) -> Step:
         """Return this step with only those logged values whose names `is_kept` accepts."""
         return replace(self, logged={name: value for name, value in self.logged.items() if is_kept(name)})
 
@@ -101,7 +101,7 @@ class Trace:
     warnings: list[str] = field(default_factory=list)  # of a job that is held, and therefore writes no summary
     ranks: int = 1  # the size of a reference run's process group
 
-    def first(self, steps: int) -> "Trace":
+    def first(self, steps: int) -> Trace:
         """Return this trace as if the probe had held the script after `steps` steps."""
         if steps >= len(self.steps):
             return self
@@ -152,7 +152,8 @@ def _sum(sketches: Sequence[Sketch]) -> list[Sketch]:
 def _add(trace: Trace, record: dict[str, Any]) -> None:
     match record:
         case {"position": [made, earlier]}:
-            trace.steps.append(Step(**record | {"position": (made, earlier)}))
+            record["position"] = (made, earlier)
+            trace.steps.append(Step(**record))
         case {"logged": values} if trace.steps:
             trace.steps[-1].logged.update(values)
         case {"fact": name}:

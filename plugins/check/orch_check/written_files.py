@@ -84,5 +84,5 @@ def _content(path: Path) -> Content:
             while chunk := file.read(CHUNK_BYTES):
                 checksum = zlib.crc32(chunk, checksum)
             return Content(frozenset([checksum]))
-    except (OSError, ValueError, NotImplementedError, zipfile.BadZipFile):
+    except OSError, ValueError, NotImplementedError, zipfile.BadZipFile:
         return Content()

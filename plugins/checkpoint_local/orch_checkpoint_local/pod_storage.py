@@ -38,7 +38,7 @@ class PodLimits:
     folders: tuple[Path, ...]  # where programs usually write
 
     @classmethod
-    def of(cls, environment: Mapping[str, str]) -> "PodLimits | None":
+    def of(cls, environment: Mapping[str, str]) -> PodLimits | None:
         """Return the limits that a launcher has put into `environment`, if any. Raises ConfigurationError."""
         if not environment.get(LIMIT):
             return None

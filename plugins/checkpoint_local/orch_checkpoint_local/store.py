@@ -129,7 +129,7 @@ class LocalStore(CheckpointStore):
             try:
                 self._make(target.parent)
                 file = temporary.open("xb")
-            except (FileNotFoundError, FileExistsError):  # mkdir raises the latter if the folder vanishes
+            except FileNotFoundError, FileExistsError:  # mkdir raises the latter if the folder vanishes
                 if not tries_left:
                     raise
                 continue

@@ -1,5 +1,7 @@
 """The client for an object store's URL, with the class and the settings for each cloud provider."""
 
+from __future__ import annotations
+
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -30,7 +32,7 @@ class Cloud:
     `endpoints` are the environment variables that select another server. `advice` is shown if credentials are missing.
     """
 
-    make: "Callable[..., ObjectStore]"
+    make: Callable[..., ObjectStore]
     endpoints: tuple[str, ...]
     advice: str
     options: Mapping[str, Any]
@@ -61,7 +63,7 @@ CLOUDS: Mapping[str, Cloud] = {
 }
 
 
-def opened(url: str, timeout_s: float) -> "ObjectStore":
+def opened(url: str, timeout_s: float) -> ObjectStore:
     """Create an object store client for `url`, without contacting the store.
 
     `timeout_s` limits each request, and the time within which it is retried. Raises ConfigurationError for an invalid

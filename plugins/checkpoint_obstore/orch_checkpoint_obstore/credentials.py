@@ -4,6 +4,8 @@ Without credentials, obstore would query the machine's metadata service. Outside
 and a mistyped variable would look like a network failure. So it is queried only if a variable gives its address.
 """
 
+from __future__ import annotations
+
 import json
 from collections.abc import Mapping
 from pathlib import Path
@@ -52,11 +54,11 @@ def federated(environment: Mapping[str, str]) -> Path | None:
     path = Path(environment.get(GOOGLE_FILE, ""))
     try:
         return path if json.loads(path.read_bytes())["type"] == "external_account" else None
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None  # obstore reports what is wrong with the file
 
 
-def provider(path: Path) -> "GoogleCredentialProvider":
+def provider(path: Path) -> GoogleCredentialProvider:
     """Return a token provider for the workload identity federation file `path`.
 
     Raises ConfigurationError if google-auth is not installed or the file is invalid.

@@ -8,6 +8,8 @@ When a server has all parts of an object, it assembles them. That may take minut
 nothing. So an upload gets a much longer timeout once all data is handed over.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import io
@@ -170,7 +172,7 @@ class BucketStore(CheckpointStore):
             return obstore.get(self._quick, key).attributes.get(NONCE) == nonce
         return False
 
-    def _in_parts(self, key: str, whole: "GetResult", wanted: range) -> bytes | None:
+    def _in_parts(self, key: str, whole: GetResult, wanted: range) -> bytes | None:
         """Download the byte range `wanted` in parallel chunks. Return None if the object was replaced meanwhile."""
 
         def part(start: int) -> obstore.Bytes | None:

@@ -23,7 +23,7 @@ class Measurement:
     output: str = ""  # the last lines of a job that has failed
 
     @classmethod
-    def of(cls, strategy: str, curves: Mapping[str, Curve], workers: int, most_steps: int | None) -> "Measurement":
+    def of(cls, strategy: str, curves: Mapping[str, Curve], workers: int, most_steps: int | None) -> Measurement:
         """Measure the steps that all of at least `workers` workers have recorded, but no more than `most_steps`."""
         traffic = [curve for name, curve in curves.items() if name.startswith(TRAFFIC_PREFIX)]
         steps = min(int(curve.step[-1]) + 1 for curve in traffic) if len(traffic) >= workers else 0
@@ -38,7 +38,7 @@ class Measurement:
         kept = {name: curve[curve.step < end] for name, curve in logged.items() if curve.step[0] < end}
         return cls(strategy, kept, sent, float(np.median(intervals)) if len(intervals) else None)
 
-    def failed(self, failure: str, output: str) -> "Measurement":
+    def failed(self, failure: str, output: str) -> Measurement:
         return replace(self, failure=failure, output=output)
 
     @property
@@ -51,7 +51,7 @@ class Measurement:
 
     def sent_before(self, steps: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return the bytes that it has taken to reach the weights with which each of `steps` begins."""
-        return np.concatenate([[0.0], self.sent.cumsum()])[steps]
+        return np.asarray(np.concatenate([[0.0], self.sent.cumsum()])[steps])
 
     def final(self, name: str) -> float | None:
         """Return the mean of the last tenth of the curve `name`, or None if there is none or it is not finite."""

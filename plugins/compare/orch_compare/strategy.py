@@ -13,7 +13,7 @@ class Strategy:
     options: Mapping[str, str]
 
     @classmethod
-    def parse(cls, label: str) -> "Strategy":
+    def parse(cls, label: str) -> Strategy:
         """Parse ``NAME[:OPTION=VALUE,...]``. Raises ConfigurationError.
 
         The prefix ``sync:``, which `orch plugins check` needs, is accepted too.

@@ -54,10 +54,10 @@ class Configuration:
         """The number of votes that form a majority of all voters, including voters that have lost their log."""
         return len(self.voters) // 2 + 1
 
-    def with_voter(self, replica: CoordinatorId, disk: DiskId) -> "Configuration":
+    def with_voter(self, replica: CoordinatorId, disk: DiskId) -> Configuration:
         return replace(self, voters={**self.voters, replica: disk}, learners=self.learners - {replica})
 
-    def without(self, replica: CoordinatorId) -> "Configuration":
+    def without(self, replica: CoordinatorId) -> Configuration:
         voters = {other: disk for other, disk in self.voters.items() if other != replica}
         addresses = {other: address for other, address in self.addresses.items() if other != replica}
         return replace(self, voters=voters, learners=self.learners - {replica}, addresses=addresses)
@@ -276,7 +276,7 @@ def encode_update(saved: PersistentState, first: int, *, has_snapshot: bool) -> 
     return b"".join(parts)
 
 
-def decode_update(reader: "Reader") -> tuple[PersistentState, int, bool]:
+def decode_update(reader: Reader) -> tuple[PersistentState, int, bool]:
     """Decode one update of the write-ahead log, or raise MalformedMessage.
 
     Returns the state, the index of its first entry, and whether the update includes a snapshot.

@@ -147,7 +147,7 @@ class Timing:
     round_trip_s: float = 0.05  # a healthy peer answers within this time
     slack_s: float = 0.0  # what the distance has added to `election_s`; other timeouts get the same
 
-    def at_distance(self, round_trip_s: float) -> "Timing":
+    def at_distance(self, round_trip_s: float) -> Timing:
         """Return these parameters, which suit a local network, lengthened for peers with this round trip."""
         slack_s = SLACK_ROUND_TRIPS * round_trip_s
         return replace(

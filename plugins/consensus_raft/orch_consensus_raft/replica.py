@@ -79,7 +79,7 @@ class _Request:
     """
 
     event: Request
-    committed: "asyncio.Future[bool]"
+    committed: asyncio.Future[bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class _Waiter:
     """A request to the leader that is waiting until the log is committed up to `answer.index`."""
 
     answer: Accept | Postpone
-    committed: "asyncio.Future[bool]"
+    committed: asyncio.Future[bool]
     since: float
 
 
@@ -108,7 +108,7 @@ class _Notifier:
 class RaftLeadership(Leadership):
     """One term of leadership of a Raft replica, as returned by :meth:`RaftReplica.lead`."""
 
-    def __init__(self, replica: "RaftReplica", term: Term, document: bytes | None) -> None:
+    def __init__(self, replica: RaftReplica, term: Term, document: bytes | None) -> None:
         self.term = term
         self.document = document
         self._replica = replica

@@ -50,7 +50,7 @@ from orch_consensus_raft.messages import (
 )
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.filesystem import flush_folder, is_full
+from orch_core.filesystem import exists, flush_folder, is_full
 
 FORMAT = 3
 FORMAT_WITHOUT_LEARNERS = 2  # the format of earlier releases whose configurations have only voters
@@ -146,7 +146,7 @@ class WriteAheadLog:
         """
         try:
             self._make_folder()
-            saved = self._read() if self.path.exists() else PersistentState(disk=_new_disk())
+            saved = self._read() if exists(self.path) else PersistentState(disk=_new_disk())
             self._disk = saved.disk
             with self._fall_back_to_reserve(saved):
                 self._rewrite(saved)  # also proves that the disk is writable

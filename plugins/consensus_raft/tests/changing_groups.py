@@ -39,7 +39,7 @@ class Churn:
     vanishes: float = 0.0
 
     @classmethod
-    def drawn(cls, draw: random.Random) -> "Churn":
+    def drawn(cls, draw: random.Random) -> Churn:
         return cls(
             changes=draw.choice((10.0, 30.0, 60.0)),
             eager=draw.choice((0.0, 0.3, 0.7)),

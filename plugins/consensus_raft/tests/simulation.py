@@ -90,7 +90,7 @@ class Faults:
     proposals: float = 20.0
 
     @classmethod
-    def drawn(cls, draw: random.Random) -> "Faults":
+    def drawn(cls, draw: random.Random) -> Faults:
         """Draw a random fault mix in which each fault is absent half of the time. Some mixes focus on elections."""
         if draw.random() < 0.15:
             return ELECTIONS

@@ -6,9 +6,9 @@ Templates are checked when their rule file is read, so that errors appear before
 import math
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
-Item: TypeAlias = str | float
+type Item = str | float
 
 _ACTION: Final = re.compile(r"\{\{(.*?)\}\}", re.DOTALL)
 _TOKEN: Final = re.compile(

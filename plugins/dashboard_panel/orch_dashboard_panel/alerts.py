@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 
@@ -40,7 +40,7 @@ RULE_TIMEOUT_S = 2.0  # of CPU time for one evaluation, during which the dashboa
 TIMEOUT_PAUSE_S = 60.0  # before a rule that has timed out is evaluated again
 MAX_DOWNTIME_S = 3600.0  # a saved alert is restored only if the dashboard was down for at most this long
 
-Key: TypeAlias = tuple[str, str, Labels]  # group, rule's name, labels
+type Key = tuple[str, str, Labels]  # group, rule's name, labels
 
 
 class State(StrEnum):
@@ -112,7 +112,7 @@ class RuleHealth:
 
 
 # A function that evaluates a query at one time, or raises QueryError.
-InstantQuery: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]
+type InstantQuery = Callable[[Expression, Store, float], Sequence[Row]]
 
 
 def instant_query(expression: Expression, store: Store, at_s: float, since_s: float = -np.inf) -> Sequence[Row]:

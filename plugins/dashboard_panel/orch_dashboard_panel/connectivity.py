@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import permutations
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import LARGE_JOB
@@ -37,7 +37,7 @@ PARTITIONS_LIMIT = 50
 NODES_LIMIT = 15  # workers in the matrix of a large job
 MAX_FULLY_PROBED_MEMBERS = 4  # in a larger job, a worker that waits to join probes only its future neighbours
 
-Link: TypeAlias = tuple[str, str]  # (receiver, sender)
+type Link = tuple[str, str]  # (receiver, sender)
 
 
 @dataclass(frozen=True, slots=True)

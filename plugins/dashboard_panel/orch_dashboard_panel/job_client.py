@@ -149,7 +149,7 @@ class Job:
             started_s = float(current.get("started_at") or 0.0)
             is_later = started_s > max(self.started_s, self.ended_s or started_s)
             return is_later or str(current["token"]) != self.token
-        except (OSError, ValueError, LookupError, TypeError, AttributeError):  # a resume may be replacing the file
+        except OSError, ValueError, LookupError, TypeError, AttributeError:  # a resume may be replacing the file
             return False
 
     async def fetch_status(self) -> None:
@@ -177,7 +177,7 @@ class Job:
                 "summary": summary,
                 "by": None,
             }
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             if may_run_status and self._was_running and not self.stands_in:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.fetch_status(), LAST_STATUS_S)
@@ -264,7 +264,7 @@ def _host(described: Mapping[str, Any], *, moves: bool) -> str:
     host, port = split(str(described["coordinators"][0]["address"]))
     try:
         return own_address(host, port) if moves else host
-    except (OSError, ConfigurationError):
+    except OSError, ConfigurationError:
         return ""
 
 

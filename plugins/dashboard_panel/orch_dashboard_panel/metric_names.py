@@ -8,9 +8,8 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TypeAlias
 
-Labels: TypeAlias = tuple[tuple[str, str], ...]  # sorted by key
+type Labels = tuple[tuple[str, str], ...]  # sorted by key
 
 _UNITS: Mapping[str, str] = {
     "s": "seconds", "ms": "milliseconds", "us": "microseconds", "ns": "nanoseconds", "min": "minutes", "h": "hours",

@@ -239,7 +239,7 @@ async def _post(address: str, body: bytes) -> None:
         except urllib.error.HTTPError as error:
             error.close()  # the error holds the connection open
             raise
-        except (InvalidURL, ValueError):  # their messages quote parts of the URL, which may be secret
+        except InvalidURL, ValueError:  # their messages quote parts of the URL, which may be secret
             raise ValueError("the webhook's URL is malformed: percent-encode its special characters") from None
 
     await asyncio.to_thread(post)

@@ -12,7 +12,7 @@ import math
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
@@ -27,7 +27,7 @@ from orch_dashboard_panel import logged_metrics
 from orch_dashboard_panel.metric_names import Kind, Metric, labels_of, with_label
 from orch_dashboard_panel.store import PHASES, Event, Logged, Phase, Series, Span, Store, Value
 
-Attributes: TypeAlias = dict[str, Value]
+type Attributes = dict[str, Value]
 
 NS = 1e9
 FUTURE_S = 3600.0  # reject points further in the future: they would make all other data look old
@@ -54,7 +54,7 @@ _NO_VALUE = pb.DATA_POINT_FLAGS_NO_RECORDED_VALUE_MASK
 class _Resource:
     attributes: dict[str, str]
     series: dict[tuple[str, str, bytes], Series | None] = field(default_factory=dict)
-    histograms: dict[tuple[str, bytes], "_ExponentialCounts"] = field(default_factory=dict)
+    histograms: dict[tuple[str, bytes], _ExponentialCounts] = field(default_factory=dict)
 
     @property
     def worker(self) -> str:
@@ -491,7 +491,7 @@ def bucket_index(bound: str) -> int | None:
     try:
         index = round(math.log2(float(bound)) * 2**SCALE) - 1
         return index if bucket_bound(index) == bound else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -114,7 +114,7 @@ class PagesProxy:
             ) as server:
                 await viewer.accept(server.subprotocol)
                 await wait_for_any(_to_server(viewer, server), _to_viewer(server, viewer))
-        except (OSError, ValueError, RuntimeError, WebSocketException, WebSocketDisconnect):
+        except OSError, ValueError, RuntimeError, WebSocketException, WebSocketDisconnect:
             with contextlib.suppress(RuntimeError, WebSocketDisconnect):  # it is closed already
                 await viewer.close()
         finally:

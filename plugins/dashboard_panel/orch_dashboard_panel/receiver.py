@@ -42,7 +42,7 @@ class Signal:
     rejected: str  # the partial-success field that holds the number of rejected items
 
     @classmethod
-    def of(cls, name: str, module: ModuleType, rejected: str) -> "Signal":
+    def of(cls, name: str, module: ModuleType, rejected: str) -> Signal:
         """Build a `Signal` from the generated protobuf `module` of an OTLP export service.
 
         `name` is "metrics", "traces" or "logs". `rejected` names the response field that counts rejected items.

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import yaml
 
@@ -57,7 +57,7 @@ class RecordingRule:
     labels: Labels = ()
 
 
-Rule: TypeAlias = AlertRule | RecordingRule
+type Rule = AlertRule | RecordingRule
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class RuleFile:
     def rules(self) -> list[Rule]:
         return [rule for group in self.groups for rule in group.rules]
 
-    def __add__(self, other: "RuleFile") -> "RuleFile":
+    def __add__(self, other: RuleFile) -> RuleFile:
         """Merge two rule files. A group in `other` replaces the group with the same name."""
         names = {group.name for group in other.groups}
         kept = tuple(group for group in self.groups if group.name not in names)
@@ -271,11 +271,11 @@ class _Table:
                 raise table.error(f"{name}: {error}") from error
         return found
 
-    def table(self, key: str) -> "_Table":
+    def table(self, key: str) -> _Table:
         value = self._remaining.pop(key, None)
         return _Table({} if value is None else value, f"{self.where}, {key}")
 
-    def tables(self, key: str) -> "list[_Table]":
+    def tables(self, key: str) -> list[_Table]:
         value = self._remaining.pop(key, None)
         if value is not None and not isinstance(value, list):
             raise self.error(f"{key} should be a list, not {_short_repr(value)}")

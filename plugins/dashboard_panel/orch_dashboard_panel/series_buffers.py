@@ -8,12 +8,12 @@ read. A window's statistics are computed once, after the window has ended. The c
 
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-Floats: TypeAlias = NDArray[np.float64]
+type Floats = NDArray[np.float64]
 
 INITIAL_CAPACITY = 32
 STAGED_LIMIT = 512

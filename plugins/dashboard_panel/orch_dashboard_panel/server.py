@@ -289,7 +289,7 @@ def _is_orphan(dashboard: Addresses) -> bool:
 def _addresses_in(folder: Path) -> Addresses | None:
     try:
         return Addresses(**json.loads((folder / ADDRESSES).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -11,7 +11,7 @@ import sqlite3
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -102,7 +102,10 @@ class TelemetryDatabase:
         self._ids: dict[SeriesKey, int] = {}
         try:
             self._db = sqlite3.connect(path, check_same_thread=False, isolation_level=None)
-            self._prepare()
+            with ExitStack() as on_error:
+                on_error.callback(self._db.close)
+                self._prepare()
+                on_error.pop_all()
         except sqlite3.Error as error:
             raise HistoryError(f"cannot use {path} for the dashboard's history ({error}): move it away") from error
 

@@ -13,7 +13,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 
@@ -38,9 +38,9 @@ STALE_AFTER_S = (5.0, 300.0)  # the lower and upper bound of the time after whic
 STALE_UNKNOWN_S = 10.0  # for a series with only one point, whose export interval is unknown
 PHASES: Final = frozenset({"step", "data", "compute", "forward", "backward", "sync", "optimizer", "wait"})
 
-Value: TypeAlias = str | int | float | bool
-Part: TypeAlias = str  # "", or a histogram's "bucket", "sum" or "count"
-SeriesKey: TypeAlias = tuple[str, Part, Labels]
+type Value = str | int | float | bool
+type Part = str  # "", or a histogram's "bucket", "sum" or "count"
+type SeriesKey = tuple[str, Part, Labels]
 
 
 @dataclass(slots=True, eq=False)
@@ -489,7 +489,7 @@ class Store:
                 self._phases.keep_newest(PHASES_LIMIT)
                 self.counts["phases"] += len(rows)
 
-    def prepend(self, earlier: "Store") -> None:
+    def prepend(self, earlier: Store) -> None:
         """Copy into this store the telemetry in `earlier`, which the job recorded before it was resumed.
 
         To leave room for the current run, series are created only until the store is half full. Training metrics, such

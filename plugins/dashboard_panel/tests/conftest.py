@@ -2,15 +2,13 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
-T = TypeVar("T")
-
 
 @pytest.fixture
-def run() -> Callable[[Awaitable[T]], T]:
+def run() -> Callable[[Awaitable[Any]], Any]:
     """Return a function that runs a coroutine in a new event loop in asyncio's debug mode."""
 
     def runner(awaitable: Awaitable[Any]) -> Any:

@@ -33,8 +33,7 @@ class Proxy:
     def disconnect(self) -> None:
         """End all connections at once, also those that a browser has opened in advance and never used."""
         for transport in self._transports:
-            with suppress(AttributeError):  # Python 3.11.2 raises it for a TLS connection that has ended
-                transport.abort()
+            transport.abort()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one request, then relay bytes in both directions until the connection closes."""

@@ -22,7 +22,7 @@ class Feed:
         self.store = Store()
         self.times = NOW - np.arange(seconds, 0, -1) + 1
 
-    def line(self, name: str, values: float | Callable[[np.ndarray], np.ndarray], **labels: str) -> "Feed":
+    def line(self, name: str, values: float | Callable[[np.ndarray], np.ndarray], **labels: str) -> Feed:
         series = self.store.series_of(Metric(name, Kind.GAUGE, UNITS.get(name, "")), "", tuple(sorted(labels.items())))
         assert series
         age = self.times - self.times[0]

@@ -219,9 +219,9 @@ def test_a_cardinality_bomb_stops_at_the_limit() -> None:
 
 
 def send_everything(metric_exporter: Any, span_exporter: Any, log_exporter: Any) -> None:
-    from opentelemetry._logs import LogRecord, SeverityNumber
-    from opentelemetry.sdk._logs import LoggerProvider
-    from opentelemetry.sdk._logs.export import SimpleLogRecordProcessor
+    from opentelemetry.logs import LogRecord, SeverityNumber
+    from opentelemetry.sdk.logs import LoggerProvider
+    from opentelemetry.sdk.logs.export import SimpleLogRecordProcessor
     from opentelemetry.sdk.metrics import MeterProvider
     from opentelemetry.sdk.metrics.export import PeriodicExportingMetricReader
     from opentelemetry.sdk.resources import Resource
@@ -271,7 +271,7 @@ def assert_everything_is_there(store: Store) -> None:
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
-    from opentelemetry.exporter.otlp.proto.grpc._log_exporter import OTLPLogExporter
+    from opentelemetry.exporter.otlp.proto.grpc.log_exporter import OTLPLogExporter
     from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
     from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
 
@@ -301,7 +301,7 @@ def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_sdks_http_exporters_are_understood(run: Run) -> None:
     from opentelemetry.exporter.otlp.proto.http import Compression
-    from opentelemetry.exporter.otlp.proto.http._log_exporter import OTLPLogExporter
+    from opentelemetry.exporter.otlp.proto.http.log_exporter import OTLPLogExporter
     from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 

@@ -78,7 +78,7 @@ def nginx(site: int, folder: Path) -> Iterator[int]:
             server.terminate()
 
 
-def _await(port: int, server: "subprocess.Popen[bytes]") -> None:
+def _await(port: int, server: subprocess.Popen[bytes]) -> None:
     deadline = time.monotonic() + START_S
     while server.poll() is None and time.monotonic() < deadline:
         try:

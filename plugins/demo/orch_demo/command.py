@@ -1,5 +1,7 @@
 """The `orch demo` subcommand, which lists the scenarios, or runs one and writes a report."""
 
+from __future__ import annotations
+
 import signal
 import tempfile
 from collections.abc import Mapping
@@ -63,18 +65,18 @@ def interrupt_on_signals() -> None:
         signal.signal(number, signal.default_int_handler)
 
 
-def load() -> "Mapping[str, Scenario]":
+def load() -> Mapping[str, Scenario]:
     return {name: import_module(f"orch_demo.scenarios.{name}").SCENARIO for name in NAMES}
 
 
-def listing(scenarios: "Mapping[str, Scenario]") -> str:
+def listing(scenarios: Mapping[str, Scenario]) -> str:
     lines = [f"  {name:12}{one.about}  [{one.lasts_s} s]" for name, one in scenarios.items()]
     return "\n".join(
         ["Each demo trains a real job on this machine:", "", *lines, "", "Start one with `orch demo NAME`."]
     )
 
 
-def play(scenario: "Scenario", stage: "Stage") -> int:
+def play(scenario: Scenario, stage: Stage) -> int:
     """Run a scenario, write its report, and return the exit code: 0 if all claims hold, else 1."""
     from orch_demo import report
     from orch_demo.claims import Claim

@@ -35,6 +35,6 @@ class Samples:
         """Overwrite all labels with a class for which the network has no output."""
         self._put("labels", array("q", [PATTERNS]) * len(self._labels))
 
-    def _put(self, name: str, values: "array[float] | array[int]") -> None:
+    def _put(self, name: str, values: array[float] | array[int]) -> None:
         with (self.folder / name).open("r+b") as file:  # never truncate: processes that map the file would crash
             file.write(values.tobytes())

@@ -57,7 +57,7 @@ class Job(LiveJob):
         )
         self.env = {k: v for k, v in self.env.items() if not of_the_user(k)} | {"ORCH_HOME": str(self.home)}
 
-    def __enter__(self) -> "Job":
+    def __enter__(self) -> Job:
         self.diary.mkdir(parents=True, exist_ok=True)  # a resumed job adds to it
         self.diary.parent.chmod(0o700)  # the job's output will contain the dashboard's token
         return super().__enter__()

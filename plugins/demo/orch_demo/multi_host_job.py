@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.network import PROXY, links
@@ -27,8 +27,6 @@ ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
 ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 POLL_S = 0.05
 ADDRESS = re.compile(r"^dashboard of job \S+: (\S+)", re.MULTILINE)
-
-T = TypeVar("T")
 
 
 class Network(Protocol):
@@ -99,7 +97,7 @@ class Site:
         """Return the events of one kind that the named host has recorded."""
         return events_of(self._home(name) / f"{JOB}@{name}", kind)
 
-    def until(self, what: str, look: Callable[[], T | None], timeout_s: float = START_S) -> T:
+    def until[T](self, what: str, look: Callable[[], T | None], timeout_s: float = START_S) -> T:
         """Poll `look` and return its first true result. Raise Hung on timeout or if a process fails."""
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:

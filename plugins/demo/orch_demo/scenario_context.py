@@ -26,7 +26,7 @@ class Scenario:
     about: str  # one line of the list
     plan: str  # description that is printed at the start
     lasts_s: int  # on two cores
-    play: "Callable[[Stage], None]"
+    play: Callable[[Stage], None]
 
 
 @dataclass(slots=True)

@@ -30,7 +30,7 @@ def _entries(path: Path) -> Iterator[Entry]:
     for line in path.read_text().splitlines():
         try:
             yield Entry(*json.loads(line))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             pass  # a partial line from a killed worker
 
 

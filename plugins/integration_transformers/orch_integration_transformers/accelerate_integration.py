@@ -44,7 +44,7 @@ PATCH = Patch(
 )
 
 _plain_init = Accelerator.__init__
-_active: "OnOrch | None" = None  # the script's Accelerator that has prepared an optimizer
+_active: OnOrch | None = None  # the script's Accelerator that has prepared an optimizer
 
 
 def adopt() -> None:

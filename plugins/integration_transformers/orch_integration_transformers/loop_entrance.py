@@ -72,6 +72,6 @@ def jump_past(frame: FrameType, loop: Loop) -> None:
 
 def _jump(frame: Any, targets: Iterable[ast.stmt]) -> None:
     for target in targets:
-        with suppress(ValueError), warnings.catch_warnings(action="ignore"):  # Python 3.12 warns of unset variables
+        with suppress(ValueError), warnings.catch_warnings(action="ignore"):  # Python warns of unset variables
             frame.f_lineno = target.lineno
             return

@@ -141,7 +141,7 @@ def _deepspeed_names() -> Iterator[str]:
     for path, attributes in OF_DEEPSPEED.items():
         try:
             kind = pkgutil.resolve_name(f"deepspeed.{path}")
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             yield f"deepspeed.{path}"
         else:
             yield from unused(kind, attributes)

@@ -1,5 +1,7 @@
 """Finding the jobs in a folder."""
 
+from __future__ import annotations
+
 import difflib
 import os
 from collections import defaultdict
@@ -54,7 +56,7 @@ def load(name: str, home: Home = None) -> Job:
     return found
 
 
-def curves(name: str, home: Home = None) -> "pd.DataFrame":
+def curves(name: str, home: Home = None) -> pd.DataFrame:
     """Return all values that a job has logged so far, including the values from before failures and resumes.
 
     Args:

@@ -5,7 +5,7 @@ import json
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import click
 
@@ -18,8 +18,6 @@ from orch_jobs.job import UNREADABLE
 METRICS_SHOWN = 2
 FORMATS: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}  # by the suffix of --output
 NO_CURVES: Final = "it has not logged a value yet, or it ran before orch recorded curves"
-
-T = TypeVar("T")
 
 
 @click.group("jobs", invoke_without_command=True)
@@ -102,7 +100,7 @@ def _check(wanted: Sequence[str], known: Collection[str], subject: str) -> None:
             raise ConfigurationError(f"{subject} logged {name!r}: {hint}")
 
 
-def _tracked(items: Iterable[T], activity: str) -> Iterator[T]:
+def _tracked[T](items: Iterable[T], activity: str) -> Iterator[T]:
     """Yield `items`, with a progress bar if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield from items

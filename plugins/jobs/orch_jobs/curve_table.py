@@ -1,5 +1,7 @@
 """A job's curves as one table, with a row for each step and a column for each logged name."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import reduce
@@ -43,7 +45,7 @@ class Table:
     curves: Mapping[str, Curve]
 
     @classmethod
-    def of(cls, curves: Mapping[str, Curve]) -> "Table":
+    def of(cls, curves: Mapping[str, Curve]) -> Table:
         step = reduce(np.union1d, (curve.step for curve in curves.values()), np.empty(0, np.int64))
         time = np.zeros(len(step))
         for name in sorted(curves, key=lambda name: not name.startswith(EVALUATED)):
@@ -62,7 +64,7 @@ class Table:
             times = np.datetime_as_string(self.time[first : first + ROWS_AT_ONCE], timezone="UTC").tolist()
             yield [*zip(steps, times, values.values(), strict=True)]
 
-    def frame(self) -> "pd.DataFrame":
+    def frame(self) -> pd.DataFrame:
         import pandas as pd  # takes longer than the rest of `orch jobs`
 
         index = pd.Index(self.step, name="step")

@@ -1,5 +1,7 @@
 """The description of one job, read from its folders: its state, results, failures and curves."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -121,7 +123,7 @@ class Job:
         """The number of workers that were lost, plus the runs that were killed as a whole or failed otherwise."""
         return sum(mark.kind == "failure" for mark in self.marks)
 
-    def curves(self) -> "pd.DataFrame":
+    def curves(self) -> pd.DataFrame:
         """Read the job's curves as they are now. See :func:`orch_jobs.curves`."""
         return Table.of(self.arrays()).frame()
 

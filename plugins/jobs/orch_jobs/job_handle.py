@@ -1,5 +1,7 @@
 """The handle of a job, which watches and controls it through its folder and orch's commands."""
 
+from __future__ import annotations
+
 import json
 import math
 import os
@@ -8,7 +10,7 @@ import sys
 import time
 import warnings
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobStatus
@@ -19,7 +21,6 @@ from orch_runtime.api.jobs import is_living, is_unfinished, read_description, re
 if TYPE_CHECKING:
     import pandas as pd
 
-T = TypeVar("T")
 
 ORCH: Final = (sys.executable, "-P", "-m", "orch_core.cli.main")
 POLL_S = 0.1
@@ -42,7 +43,7 @@ class JobStopped(OrchError):
     """
 
 
-def attach(name: str, home: Home = None) -> "JobHandle[Any]":
+def attach(name: str, home: Home = None) -> JobHandle[Any]:
     """Return a handle for a running or ended job, for example after a notebook's kernel has restarted.
 
     Args:
@@ -55,7 +56,7 @@ def attach(name: str, home: Home = None) -> "JobHandle[Any]":
     return JobHandle(load(name, home).folder)
 
 
-class JobHandle(Generic[T]):
+class JobHandle[T]:
     """A handle for one run of a job. Get it from :func:`launch` or :func:`attach`.
 
     A ``with`` block stops the job at its end, unless the job has ended. Once the job is resumed, or its name is used
@@ -86,7 +87,7 @@ class JobHandle(Generic[T]):
         """Return what `orch status --json` prints, such as the job's ``status``, ``step`` and ``workers``."""
         return cast(dict[str, Any], json.loads(self._command("status", "--json")))
 
-    def curves(self) -> "pd.DataFrame":
+    def curves(self) -> pd.DataFrame:
         """Return the values that the job has logged so far, as :func:`orch_jobs.curves` does."""
         return self._load().curves()
 

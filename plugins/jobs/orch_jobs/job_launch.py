@@ -11,19 +11,17 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_jobs.job_handle import ORCH, POLL_S, JobHandle
 from orch_runtime.api.jobs import is_living, is_unfinished, jobs_home, read_description
 
-T = TypeVar("T")
-
 RESUMING = ("resume", "resume_from", "auto_resume")
 
 
 @overload
-def launch(target: Callable[..., T], /, *args: object, **options: object) -> JobHandle[T]: ...
+def launch[T](target: Callable[..., T], /, *args: object, **options: object) -> JobHandle[T]: ...
 @overload
 def launch(target: str | os.PathLike[str], /, *args: object, **options: object) -> JobHandle[None]: ...
 def launch(target: Callable[..., Any] | str | os.PathLike[str], /, *args: object, **options: object) -> JobHandle[Any]:

@@ -1,5 +1,7 @@
 """The entry point that adds `orch jobs`."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from orch_core.hookspecs import hookimpl
@@ -9,7 +11,7 @@ if TYPE_CHECKING:
 
 
 @hookimpl
-def orch_make_command() -> "click.Command":
+def orch_make_command() -> click.Command:
     from orch_jobs.command import command
 
     return command

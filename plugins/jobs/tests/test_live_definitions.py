@@ -139,6 +139,11 @@ def test_annotations_stay_lazy(cell, project):
     assert output_of(names["f"], project) == "{'a': 'Undefined'}"
 
 
+def test_a_function_and_a_class_may_be_annotated_with_names_that_do_not_exist(cell, project):
+    names = cell("class Settings:\n    rate: Undefined = 2\ndef f(a: Undefined = 1):\n    print(a + Settings.rate)")
+    assert output_of(names["f"], project) == "3"
+
+
 def test_settings_of_torch_and_the_arguments_reach_the_script(cell, project, monkeypatch):
     names = cell("import sys, torch\ndef f(): print(torch.ones(1).dtype, torch.backends.cudnn.benchmark, sys.argv[1:])")
     monkeypatch.setattr(sys, "argv", ["sweep.py", "--lr=1"])

@@ -268,7 +268,8 @@ def _keep_off(affinity: Manifest, nodes: Collection[str]) -> None:
 
 
 def _container(pod: Manifest) -> Manifest:
-    return next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
+    containers: list[Manifest] = pod["spec"]["containers"]
+    return next(one for one in containers if one["name"] == CONTAINER)
 
 
 def _variable(name: str, secret: str) -> Manifest:

@@ -67,7 +67,7 @@ class ControlPlane:
             Kubelet(node, self._server, self._tokens[ADMIN], certificates, pods, folder / USER) for node in self._nodes
         ]
 
-    def __enter__(self) -> "ControlPlane":
+    def __enter__(self) -> ControlPlane:
         return self
 
     def __exit__(self, *_: object) -> None:

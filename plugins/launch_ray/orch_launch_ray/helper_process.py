@@ -220,7 +220,7 @@ class Cluster:
         try:
             if name in self._actors:
                 ray.get(self._actors[name].stop.remote(), timeout=ANSWER_S)
-        except (ActorUnavailableError, GetTimeoutError):
+        except ActorUnavailableError, GetTimeoutError:
             pass
         except RayError as error:
             reason = _reason(str(error))
@@ -273,7 +273,7 @@ def main() -> None:
             answer = ["done", getattr(cluster, method)(**arguments)]
         except Refused as error:
             answer = ["refused", str(error)]
-        except (ActorUnavailableError, GetTimeoutError):
+        except ActorUnavailableError, GetTimeoutError:
             answer = ["failed", "the actor that stores the job's output on the Ray head does not answer"]
         except (RayError, RuntimeError, ValueError) as error:
             answer = ["refused", f"Ray says: {' '.join(str(error).split())}"]

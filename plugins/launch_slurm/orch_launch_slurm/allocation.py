@@ -173,7 +173,7 @@ class Allocation(Launcher):
     def _resources(self) -> NodeResources:
         try:
             return NodeResources.load(self._resources_file)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return NodeResources.query(self._commands, self._job_id)
 
     @property

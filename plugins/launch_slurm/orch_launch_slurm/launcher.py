@@ -221,7 +221,7 @@ class Slurm(GroupLauncher):
             return False
         try:
             return placement.has_nodes(count)
-        except (OrchError, ValueError):
+        except OrchError, ValueError:
             return True
 
     def _deal_nodes(self, placement: Placement, count: int, workers: int) -> Sequence[Sequence[str]]:

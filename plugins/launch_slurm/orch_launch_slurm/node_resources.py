@@ -31,7 +31,7 @@ class NodeResources:
     others: Sequence[str]  # the rest of the job's `--gres`, which a step that names GPUs does not inherit
 
     @classmethod
-    def query(cls, commands: Commands, job_id: str) -> "NodeResources":
+    def query(cls, commands: Commands, job_id: str) -> NodeResources:
         """Ask Slurm for the resources of a job. Raises OrchError."""
         printed = commands.run("scontrol", "--details", "show", "job", job_id)
         records = re.split(r"^JobId=", printed, flags=re.MULTILINE)  # one task's number also names its whole array
@@ -47,7 +47,7 @@ class NodeResources:
         return cls(gpus, typed_gpus, others)
 
     @classmethod
-    def load(cls, file: Path) -> "NodeResources":
+    def load(cls, file: Path) -> NodeResources:
         return cls(**json.loads(file.read_bytes()))
 
     def save(self, file: Path) -> None:

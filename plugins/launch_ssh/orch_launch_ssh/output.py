@@ -45,7 +45,7 @@ class OutputCopy:
             size = file.seek(0, os.SEEK_END)
             try:
                 recorded_size, offsets = json.loads(self._record.read_bytes())
-            except (FileNotFoundError, ValueError):
+            except FileNotFoundError, ValueError:
                 recorded_size = size
                 offsets = {}
                 self._save(size, offsets)

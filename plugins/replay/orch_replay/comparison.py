@@ -62,7 +62,7 @@ class Comparison:
             case StateCompared():
                 self.add_state(message)
 
-    def confirmed(self, first: Sequence[Message], second: Sequence[Message]) -> "Comparison":
+    def confirmed(self, first: Sequence[Message], second: Sequence[Message]) -> Comparison:
         """Return the comparison of the replay `first` without the differences that a `second` one shows to be noise."""
         found = Comparison(self.curves, self.first, noise=ReplayNoise(first, second))
         for message in first:

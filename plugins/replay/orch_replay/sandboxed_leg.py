@@ -67,7 +67,7 @@ class LegProcess:
         return variables | code_variables(self.job_folder, spec.code, replace(spec, cluster=None))
 
 
-def _receive(messages: Connection, process: "subprocess.Popen[bytes]") -> Message:
+def _receive(messages: Connection, process: subprocess.Popen[bytes]) -> Message:
     """Return the next message, or `Ended` if the process has died. Its children may keep the pipe open."""
     while True:
         code = process.poll()

@@ -14,12 +14,10 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import ModuleType
-from typing import Any, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any
 
 _ABSENT = object()
-_applied: dict[tuple[object, str], "Patch"] = {}
+_applied: dict[tuple[object, str], Patch] = {}
 
 
 class Patch:
@@ -109,7 +107,7 @@ class Patch:
         self._record(owner, name)
         getattr(owner, name).update(entries)
 
-    def hook(self, register: Callable[..., Result], *args: Any, **kwargs: Any) -> Result:
+    def hook[Result](self, register: Callable[..., Result], *args: Any, **kwargs: Any) -> Result:
         """Install a process-wide hook by calling `register`, such as ``sys.addaudithook``.
 
         `register` must be one of the targets that this patch has declared.
@@ -139,7 +137,7 @@ class _Function(functools.partial[Any]):
     def __reduce__(self) -> str:
         return self.__name__
 
-    def __get__(self, *_: object) -> "_Function":
+    def __get__(self, *_: object) -> _Function:
         return self
 
 

@@ -1,5 +1,7 @@
 """The plugin entry point that loads each of the runtime's subcommands from its module in `cli/commands`."""
 
+from __future__ import annotations
+
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -10,6 +12,6 @@ if TYPE_CHECKING:
 
 
 @hookimpl
-def orch_make_command(name: str) -> "click.Command":
+def orch_make_command(name: str) -> click.Command:
     command: click.Command = import_module(f"orch_runtime.cli.commands.{name}").command
     return command

@@ -22,8 +22,8 @@ Release = tuple[int, int]  # the major and minor version
 
 #: The oldest and the newest tested release of each library. Later patch releases of those count as tested.
 TESTED: dict[str, tuple[Release, Release]] = {
-    "python": ((3, 11), (3, 14)),
-    "torch": ((2, 4), (2, 16)),
+    "python": ((3, 14), (3, 15)),
+    "torch": ((2, 9), (2, 16)),
     "transformers": ((5, 3), (5, 27)),
     "accelerate": ((1, 11), (1, 16)),
     "trl": ((1, 0), (1, 21)),

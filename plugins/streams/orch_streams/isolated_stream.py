@@ -125,7 +125,7 @@ class IsolatedStream:
             self._dataset.load_state_dict(saved["dataset"])
         self.samples = iter(self._dataset)
         if "iterator" in saved:
-            self.samples.load_state_dict(saved["iterator"])  # type: ignore[attr-defined]
+            self.samples.load_state_dict(saved["iterator"])
         if "generators" in saved:
             own, *others = saved["generators"]
             Generators(own.clone(), *others).put_back()

@@ -15,7 +15,7 @@ from orch_streams.shuffling import drawn_seed
 _ENDED = object()
 
 
-def mixed(streams: Sequence[Any], weights: Sequence[float] | None = None) -> "Mixed":
+def mixed(streams: Sequence[Any], weights: Sequence[float] | None = None) -> Mixed:
     """Return a stream that draws each sample from one of several streams, chosen at random by weight.
 
     When a stream ends, the others continue, so every sample is read once per epoch::

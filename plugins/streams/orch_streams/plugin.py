@@ -1,5 +1,7 @@
 """The entry point of the loader for streams. Every job imports this module, and only one with a stream the rest."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -11,8 +13,8 @@ if TYPE_CHECKING:
 
 @hookimpl
 def orch_make_loader(
-    dataset: object, options: Mapping[str, Any], steps: "StepDriver", prepared: "Prepared"
-) -> "Loader | None":
+    dataset: object, options: Mapping[str, Any], steps: StepDriver, prepared: Prepared
+) -> Loader | None:
     from torch.utils.data import IterableDataset
 
     if not isinstance(dataset, IterableDataset):

@@ -19,7 +19,7 @@ from orch_runtime.api.training import seed_of
 from orch_streams.isolated_stream import has_state
 
 
-def shuffled(stream: Any, buffer_size: int = 1000) -> "Shuffled":
+def shuffled(stream: Any, buffer_size: int = 1000) -> Shuffled:
     """Return a stream with the samples of `stream`, shuffled through a buffer, differently in each epoch.
 
     The shuffle can be resumed without saving the buffer's contents::

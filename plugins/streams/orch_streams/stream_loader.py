@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -66,7 +66,6 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 _LINES: msgspec.json.Decoder[Report | Finding] = msgspec.json.Decoder(Report | Finding)
-Line = TypeVar("Line", Report, Finding)
 
 
 class StreamLoader(Loader):
@@ -124,7 +123,7 @@ class StreamLoader(Loader):
         try:
             with as_rank_zero():
                 return len(self.dataset)
-        except (TypeError, NotImplementedError):
+        except TypeError, NotImplementedError:
             return 0
 
     def begin(self, epoch: int, turn: int = 0, before: Loader | None = None) -> None:
@@ -410,5 +409,5 @@ def _is_unread(progress: Progress) -> bool:
     return not any(lane.seen for lane in progress.lanes)
 
 
-def _decoded(gathered: Sequence[str], kind: type[Line]) -> list[Line]:
+def _decoded[Line: (Report, Finding)](gathered: Sequence[str], kind: type[Line]) -> list[Line]:
     return [line for text in gathered for line in _LINES.decode_lines(text) if isinstance(line, kind)]

@@ -1,5 +1,7 @@
 """The entry point ``orch.sync:allreduce``. It loads quickly, because torch is imported only to create the strategy."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -19,7 +21,7 @@ def orch_add_options() -> Sequence[Option]:
 
 
 @hookimpl
-def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync:
     """Create the all-reduce strategy that the options select."""
     from orch_sync_allreduce.ring import Ring
     from orch_sync_allreduce.strategy import AllReduce

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from numbers import Integral, Real
-from typing import Self, TypeAlias
+from typing import Self
 
 import numpy as np
 import torch
@@ -15,8 +15,8 @@ from torch import Tensor
 from orch_core.contracts.errors import ConfigurationError
 from orch_sync_paramserver.row_optimizers import Rows
 
-Ids: TypeAlias = NDArray[np.int64]
-Init: TypeAlias = float | Callable[[Tensor], Tensor]  # a standard deviation, or the script's own function
+type Ids = NDArray[np.int64]
+type Init = float | Callable[[Tensor], Tensor]  # a standard deviation, or the script's own function
 
 DEFAULT_DEVIATION = 1.0
 PROBED_ROWS = 8  # of each function, to find out whether it always returns the same rows

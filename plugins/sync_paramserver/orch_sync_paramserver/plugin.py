@@ -3,6 +3,8 @@
 It loads quickly, because torch is imported only to create the strategy.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -45,7 +47,7 @@ def orch_count_servers(options: Mapping[str, OptionValue]) -> int:
 
 
 @hookimpl
-def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync:
     """Create the parameter-server strategy. Raises ConfigurationError for an option that is out of range."""
     from orch_sync_paramserver.push_pull import PushPull
     from orch_sync_paramserver.strategy import ParameterServer

@@ -12,8 +12,6 @@ import numpy as np
 from orch_core.contracts.errors import ConfigurationError
 from orch_sync_paramserver.row_optimizers import Rows
 
-MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Python has the name since 3.13
-
 
 class RowMemory:
     """A float32 array in the shape of a whole table, of which only the allocated rows occupy memory."""
@@ -22,7 +20,7 @@ class RowMemory:
         self._row_bytes = width * np.dtype(np.float32).itemsize
         size = length * self._row_bytes
         try:
-            self._mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+            self._mapping = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_NORESERVE)
         except OSError as error:
             raise ConfigurationError(
                 f"this process cannot reserve {size / 1e9:,.1f} GB of addresses for a table ({error.strerror}): remove "

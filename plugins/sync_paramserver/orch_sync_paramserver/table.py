@@ -5,7 +5,7 @@ A request is one tensor of sorted, distinct row ids. A gradient and an undo reco
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -43,7 +43,7 @@ HANDLE_WRITTEN = (
     "name ends in `handle`, and use --keep-best for the best weights, or use nn.Embedding"
 )
 
-Message: TypeAlias = Sequence[Tensor]
+type Message = Sequence[Tensor]
 
 
 class Table(PartitionedState[Tensor]):

@@ -59,7 +59,7 @@ class TableLayer(nn.Module):
     def _pull(self, ids: Ids) -> Tensor:
         """Return the rows with the sorted, distinct `ids`, as a part of the autograd graph."""
         table = self.partitioned_state
-        rows: Tensor = _Pulled.apply(self.handle, table, ids, table.pull(ids))  # type: ignore[no-untyped-call]
+        rows: Tensor = _Pulled.apply(self.handle, table, ids, table.pull(ids))
         return rows.to(self._dtype)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:

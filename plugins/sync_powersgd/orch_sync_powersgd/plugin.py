@@ -1,5 +1,7 @@
 """The entry point ``orch.sync:powersgd``. It loads quickly, because torch is imported only to create the strategy."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -20,7 +22,7 @@ def orch_add_options() -> Sequence[Option]:
 
 
 @hookimpl
-def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync:
     """Create the PowerSGD strategy. Raises PluginError if `rank` is less than 1 or `warm-up` is negative."""
     for name, minimum in (("rank", 1), ("warm-up", 0)):
         if int(options[name]) < minimum:

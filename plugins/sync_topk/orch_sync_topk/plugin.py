@@ -1,5 +1,7 @@
 """The entry point ``orch.sync:topk``. It loads quickly, because torch is imported only to create the strategy."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -20,7 +22,7 @@ def orch_add_options() -> Sequence[Option]:
 
 
 @hookimpl
-def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync:
     """Create the top-k strategy. Raises PluginError if `ratio` is not in (0, 1] or `warm-up` is negative."""
     ratio = float(options["ratio"])
     warm_up = int(options["warm-up"])

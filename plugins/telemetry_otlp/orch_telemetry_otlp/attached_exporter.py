@@ -8,17 +8,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
-from opentelemetry._logs import LogRecord
-from opentelemetry.exporter.otlp.proto.common._log_encoder import encode_logs
+from opentelemetry.exporter.otlp.proto.common.log_encoder import encode_logs
 from opentelemetry.exporter.otlp.proto.common.metrics_encoder import encode_metrics
 from opentelemetry.exporter.otlp.proto.common.trace_encoder import encode_spans
+from opentelemetry.logs import LogRecord
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2_grpc import LogsServiceStub
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2_grpc import MetricsServiceStub
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import TraceServiceStub
-from opentelemetry.sdk._logs import ReadableLogRecord
+from opentelemetry.sdk.logs import ReadableLogRecord
 from opentelemetry.sdk.metrics import Histogram, MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader, MetricsData
 from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation
@@ -41,7 +41,6 @@ INTERVAL_S = settings.INTERVAL_MS / 1000
 CALM_INTERVAL_S = settings.CALM_METRICS_MS / 1000
 TIMEOUT_S = 10.0  # the dashboard has a lower priority than training, so it may respond slowly
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +134,7 @@ class AttachedExporter(Exporter, telemetry.Tap):
         return {"span": self._spans.dropped, "step": telemetry.lost()["steps"], "event": self._events.dropped}
 
 
-def _send_queue(queue: BoundedQueue[T], encode: Callable[[Sequence[T]], object], service: Any) -> None:
+def _send_queue[T](queue: BoundedQueue[T], encode: Callable[[Sequence[T]], object], service: Any) -> None:
     """Send all items of a queue to an OTLP service. If that raises RpcError, the unsent items stay in the queue."""
     while items := queue.take(settings.BATCH):
         try:

@@ -3,12 +3,9 @@
 import threading
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class BoundedQueue(Generic[T]):
+class BoundedQueue[T]:
     """A thread-safe FIFO queue that drops its oldest items when it exceeds `limit`, and counts them in `dropped`."""
 
     def __init__(self, limit: int) -> None:

@@ -21,13 +21,13 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from opentelemetry import _logs, metrics, trace
+from opentelemetry import logs, metrics, trace
 from opentelemetry.context import Context
 from opentelemetry.metrics import CallbackOptions, Observation
-from opentelemetry.sdk._logs import LoggerProvider, LogRecordProcessor, ReadableLogRecord, ReadWriteLogRecord
-from opentelemetry.sdk._logs.export import LogRecordExportResult
+from opentelemetry.sdk.logs import LoggerProvider, LogRecordProcessor, ReadableLogRecord, ReadWriteLogRecord
+from opentelemetry.sdk.logs.export import LogRecordExportResult
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics._internal.instrument import Gauge  # it has no public name
 from opentelemetry.sdk.metrics.export import (
@@ -63,7 +63,6 @@ UNREACHABLE = "event=telemetry-unreachable"
 #: is no longer set, such as a dead worker's heartbeat age, is not repeated forever.
 TRANSIENT_GAUGES: dict[type, AggregationTemporality] = {Gauge: AggregationTemporality.DELTA}
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +112,7 @@ class OtlpExporter(Exporter):
             thread.join(BREAK_OFF_S)
         self._thread = None
 
-    def _run(self, loop: "ExportLoop") -> None:
+    def _run(self, loop: ExportLoop) -> None:
         _use_normal_priority()
         while not self._ending.wait(loop.due_in()):
             loop.export_due(time.monotonic())
@@ -173,7 +172,7 @@ class ExportLoop:
         if self.receivers.logs is not None:
             loggers = LoggerProvider(resource, shutdown_on_exit=False)
             loggers.add_log_record_processor(_EventsTo(self._events))
-            _logs.set_logger_provider(loggers)
+            logs.set_logger_provider(loggers)
 
     def due_in(self) -> float:
         """Return the seconds until the next export is due."""
@@ -251,7 +250,7 @@ class ExportLoop:
         self._own_due = now + interval_s - self._settings.intervals_s["metrics"] / 2
         return True
 
-    def _send_all(
+    def _send_all[T](
         self, signal: Signal, waiting: BoundedQueue[T], most: int, export: Callable[[Sequence[T]], bool]
     ) -> bool:
         """Export a queue in batches of `most` items, and return False at the first failure.
@@ -359,7 +358,7 @@ class _EventsTo(LogRecordProcessor):
             [ReadableLogRecord(record, resource, log_record.instrumentation_scope, limits=log_record.limits)]
         )
 
-    def shutdown(self) -> None: ...
+    def shutdown(self, timeout_millis: float = 30000, **_: object) -> None: ...
 
     def force_flush(self, timeout_millis: int = 30000) -> bool:
         return True

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.request import getproxies
 
-from opentelemetry.sdk._logs.export import LogRecordExporter
+from opentelemetry.sdk.logs.export import LogRecordExporter
 from opentelemetry.sdk.metrics.export import MetricExporter
 from opentelemetry.sdk.trace.export import SpanExporter
 
@@ -40,7 +40,7 @@ _PACKAGES: Mapping[Protocol, str] = {"grpc": f"{LIBRARY}.proto.grpc", "http/prot
 _NAMES: Mapping[Signal, tuple[str, str]] = {  # module and class
     "metrics": ("metric_exporter", "OTLPMetricExporter"),
     "traces": ("trace_exporter", "OTLPSpanExporter"),
-    "logs": ("_log_exporter", "OTLPLogExporter"),
+    "logs": ("log_exporter", "OTLPLogExporter"),
 }
 
 logger = logging.getLogger(__name__)

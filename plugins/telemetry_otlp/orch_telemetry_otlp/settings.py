@@ -164,7 +164,7 @@ def _number(environment: Mapping[str, str], name: str, default: int, least: int 
     text = environment.get(name, "").strip()
     try:
         value = int(float(text)) if text else default
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         value = least - 1
     if value < least:
         raise ConfigurationError(f"{name} is {text!r}: it should be a whole number, at least {least}")

@@ -31,7 +31,7 @@ def observe_process(meter: Meter, pid: int | None = None, others: Sequence[int] 
     try:
         process = Process(os.getpid() if pid is None else pid, others)
         utilization = Utilization(process)
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return  # it has ended
     meter.create_observable_gauge(
         "process.cpu.utilization", [_safe(utilization)], "1", "Share of the CPUs that it may use"
@@ -179,7 +179,7 @@ def _safe(read: Read) -> Callable[[CallbackOptions], Iterable[Observation]]:
     def observe(_: CallbackOptions) -> Iterable[Observation]:
         try:
             return list(read())
-        except (psutil.Error, OSError, RuntimeError):
+        except psutil.Error, OSError, RuntimeError:
             return []
 
     return observe

@@ -128,7 +128,7 @@ def _run(report: Report, module: str, *arguments: str) -> None:
             report.take(message)
 
 
-def _messages(module: str, *arguments: str) -> Generator[Message, None, None]:
+def _messages(module: str, *arguments: str) -> Generator[Message]:
     """Yield the JSON messages of a subprocess, which never outlives the generator."""
     program = [sys.executable, "-P", "-m", module, *arguments]
     done = False

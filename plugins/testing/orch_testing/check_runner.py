@@ -148,9 +148,7 @@ def _sentence(error: BaseException) -> str:
 
 def _raised_at(error: BaseException) -> Iterator[Place]:
     """Yield the places in the tracebacks of `error` and its cause, the innermost first."""
-    # Before Python 3.11.3, asyncio.timeout() has the cancellation only as the context of its TimeoutError.
-    cause = error.__cause__ or (error.__context__ if isinstance(error, TimeoutError) else None)
-    for one in (cause, error):
+    for one in (error.__cause__, error):
         yield from reversed(list(walk_tb(one.__traceback__ if one else None)))
 
 

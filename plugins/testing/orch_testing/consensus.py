@@ -84,7 +84,7 @@ class Replicas(ABC):
         """
         raise NotImplementedError("a backend with membership changes implements Replicas.reserve")
 
-    def another_run(self) -> "Replicas | None":
+    def another_run(self) -> Replicas | None:
         """Return unstarted replicas of the same job and on the same store, but with another `ReplicaSpec.run_key`.
 
         The default returns None, which skips the test that runs are kept apart.

@@ -54,7 +54,7 @@ class Event:
         self.seen: dict[Queue, int] = {}
         self._is_complete = True
 
-    def record(self, stream: "Queue | None" = None) -> None:
+    def record(self, stream: Queue | None = None) -> None:
         stream = stream or _module.current_stream()
         self.seen = {**stream.seen, stream: stream.done}
         self._is_complete = not _module.fault()[0]
@@ -80,7 +80,7 @@ class Queue:
             for queue, done in event.seen.items():
                 self.seen[queue] = max(done, self.seen.get(queue, 0))
 
-    def wait_stream(self, other: "Queue") -> None:
+    def wait_stream(self, other: Queue) -> None:
         self.wait_event(other.record_event())
 
     def synchronize(self) -> None:
@@ -96,11 +96,11 @@ class Queue:
         """Return whether the stream's work is complete, which it is unless the device hangs."""
         return not _module.hang_point()
 
-    def write(self, tensor: "FakeTensor") -> None:
+    def write(self, tensor: FakeTensor) -> None:
         self.done += 1
         tensor.writes.setdefault(self, {})[tensor.span] = self.done
 
-    def check(self, tensor: "FakeTensor") -> None:
+    def check(self, tensor: FakeTensor) -> None:
         """Raise RuntimeError if another stream wrote `tensor` and neither this stream nor the host has waited."""
         start, end = tensor.span
         for writer in tensor.writes.keys() - {self}:
@@ -256,7 +256,7 @@ class FakeTensor(Tensor):
     writes: dict[Queue, dict[tuple[int, int], int]]  # when each stream last wrote a span; shared between views
 
     @staticmethod
-    def __new__(cls, memory: Tensor) -> "FakeTensor":
+    def __new__(cls, memory: Tensor) -> FakeTensor:
         result: FakeTensor = Tensor._make_wrapper_subclass(
             cls,
             memory.shape,
@@ -288,7 +288,7 @@ class FakeTensor(Tensor):
         return ["memory"], None
 
     @staticmethod
-    def __tensor_unflatten__(inner: dict[str, Tensor], *_: object) -> "FakeTensor":
+    def __tensor_unflatten__(inner: dict[str, Tensor], *_: object) -> FakeTensor:
         return FakeTensor(inner["memory"])
 
     @classmethod

@@ -28,7 +28,7 @@ class FakeHost:
         self._folder = folder
 
     @classmethod
-    def create(cls, folder: Path, count: int) -> "FakeHost":
+    def create(cls, folder: Path, count: int) -> FakeHost:
         """Create `count` working devices in a new folder."""
         folder.mkdir(parents=True)
         host = cls(folder)

@@ -28,7 +28,7 @@ BACKEND = "orch_fake_group"
 def _collective(name: str) -> Callable[..., Any]:
     """Return a method that runs the collective `name` with gloo. Every collective writes to its first argument."""
 
-    def run(group: "Group", into: Any, *args: Any) -> Any:
+    def run(group: Group, into: Any, *args: Any) -> Any:
         arguments = (into, *args)
         if not (tree_leaves(into)[0].is_cpu and "cpu:" in dist.get_backend_config(group)):
             arguments = fake_device.for_collective(*arguments)
@@ -40,7 +40,7 @@ def _collective(name: str) -> Callable[..., Any]:
 
 
 def _coalesced(name: str) -> Callable[..., Any]:
-    def run(group: "Group", outputs: list[Tensor], inputs: list[Tensor], *args: Any) -> Any:
+    def run(group: Group, outputs: list[Tensor], inputs: list[Tensor], *args: Any) -> Any:
         return [getattr(group, name)(*pair, *args) for pair in zip(outputs, inputs, strict=True)][-1]
 
     return run

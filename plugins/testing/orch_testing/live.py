@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import DEFAULT_SHARDS
@@ -35,8 +35,6 @@ HANG_S = hang_limit(120.0)
 ENDING_S = hang_limit(5.0)  # for the other processes of a job, once `orch run` has exited
 POLL_S = 0.1  # each status costs the test and the coordinators several milliseconds
 _ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")  # like `orch`, without the working directory's modules
-
-T = TypeVar("T")
 
 
 class Refused(AssertionError):
@@ -155,7 +153,7 @@ class LiveJob:
         """Return the job's parsed ``job.json``, or None if it cannot be read yet."""
         try:
             found: dict[str, Any] = json.loads((self.home / self.name / "job.json").read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         return found
 
@@ -192,7 +190,7 @@ class LiveJob:
 
         return self.until(what, look, timeout_s)
 
-    def until(self, what: str, look: Callable[[], T | None], timeout_s: float = HANG_S) -> T:
+    def until[T](self, what: str, look: Callable[[], T | None], timeout_s: float = HANG_S) -> T:
         """Poll a function until it returns a true value.
 
         Args:

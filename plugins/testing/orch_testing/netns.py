@@ -41,7 +41,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
-from typing import Any, BinaryIO, Self, TypeVar
+from typing import Any, BinaryIO, Self
 
 from orch_runtime.api.host import checked_syscall, pidfd_open, pidfd_send_signal
 from orch_testing.die_with_parent import end_with_parent
@@ -60,7 +60,6 @@ _MANY = 250  # hosts in a /24
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
-T = TypeVar("T")
 Link = tuple[str, str]  # from, to
 
 
@@ -116,7 +115,7 @@ class Host:
         self._started.append(subprocess.Popen(command, preexec_fn=end_with_parent, **options))
         return self._started[-1]
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call `function` in a thread on this host and return its result. Sockets that it creates stay on this host."""
         return self._namespace.call(function)
 
@@ -227,7 +226,7 @@ class Hosts:
         _configure([(host._namespace, [*_interfaces(host), *self._neighbours(host)]) for host in self])
         _await_carriers([*((host._namespace, "eth0") for host in self), *bridge_devices])
 
-    def _build_bridge(self) -> list[tuple["_Namespace", str]]:
+    def _build_bridge(self) -> list[tuple[_Namespace, str]]:
         """Give each host an `eth0` on a new bridge, and return the devices on the bridge's side."""
         self._bridge = _Namespace()
         _configure([(self._bridge, _bridge(self._hosts.values()))])
@@ -271,7 +270,7 @@ class _Namespace:
     def path(self) -> str:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         return _in_thread(lambda: checked_syscall(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
 
     def pids(self) -> list[int]:
@@ -361,7 +360,7 @@ def _start_ip(namespace: _Namespace, lines: list[str]) -> subprocess.Popen[str]:
     return ip
 
 
-def _in_thread(enter: Callable[[], object], function: Callable[[], T]) -> T:
+def _in_thread[T](enter: Callable[[], object], function: Callable[[], T]) -> T:
     """Call `enter` and then `function` in a temporary thread, and return the result of `function`.
 
     A namespace is a property of a thread, so the caller never has to switch back.

@@ -184,7 +184,7 @@ _SERVICES: Mapping[str, tuple[_Read, bytes]] = {
 _PATHS = {"/v1/traces": "trace", "/v1/metrics": "metrics", "/v1/logs": "logs"}
 
 
-def _handlers(name: str, receiver: Receiver) -> "grpc.GenericRpcHandler[bytes, bytes]":
+def _handlers(name: str, receiver: Receiver) -> grpc.GenericRpcHandler[bytes, bytes]:
     def export(body: bytes, context: grpc.ServicerContext) -> bytes:
         return receiver.take(name, body)
 

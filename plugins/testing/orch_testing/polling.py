@@ -4,7 +4,6 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from orch_core import timeouts
 
@@ -17,7 +16,6 @@ def hang_limit(seconds: float) -> float:
 TIMEOUT_S = hang_limit(60.0)
 INTERVAL_S = 0.005
 
-T = TypeVar("T")
 Description = str | Callable[[], object]
 
 
@@ -25,7 +23,7 @@ class Hung(AssertionError):
     """The failure of a wait that has timed out, or has outlasted the job that it waits for."""
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T | None],
     describe: Description = "",
     *,
@@ -49,7 +47,7 @@ def wait_until(
     return found
 
 
-async def await_until(
+async def await_until[T](
     condition: Callable[[], T | None],
     describe: Description = "",
     *,

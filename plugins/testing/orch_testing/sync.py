@@ -21,7 +21,6 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -43,8 +42,6 @@ from orch_runtime.api.dataplane import (
 from orch_testing.polling import hang_limit
 from orch_testing.sync_routes import check_routes
 from orch_testing.sync_rules import Broken, Gradients, Observation, RuleBroken, observe
-
-T = TypeVar("T")
 
 JOIN_S = hang_limit(60.0)  # a bound on hangs, not on speed
 BUCKET_BYTES = 80_000  # small enough that the suite's model has several buckets
@@ -77,7 +74,7 @@ def connect(
     return [PeerGroup(me, one) for me, one in enumerate(links)]
 
 
-def side_by_side(acts: Sequence[Callable[[], T]]) -> list[T | Exception]:
+def side_by_side[T](acts: Sequence[Callable[[], T]]) -> list[T | Exception]:
     """Call functions concurrently, each in its own thread.
 
     Args:
@@ -203,7 +200,7 @@ class Cluster:
         groups = connect(len(self.engines))
         outcomes = side_by_side(
             [
-                groups[me].abort if me == victim else lambda me=me: self._finish_one(me, deal, groups[me])  # type: ignore[misc]
+                groups[me].abort if me == victim else lambda me=me: self._finish_one(me, deal, groups[me])
                 for me in range(len(self.engines))
             ]
         )
@@ -282,9 +279,7 @@ class Cluster:
         groups = connect(len(self.engines))
         try:
             return _good(
-                side_by_side(
-                    [lambda me=me: self._finish_one(me, deal, groups[me]) for me in range(len(groups))]  # type: ignore[misc]
-                )
+                side_by_side([lambda me=me: self._finish_one(me, deal, groups[me]) for me in range(len(groups))])
             )
         finally:
             self.sent += sum(group.bytes_sent for group in groups)
@@ -339,7 +334,7 @@ def _random_weights(shapes: Mapping[str, tuple[int, ...]]) -> list[tuple[str, Te
     return [(name, torch.randn(shape, generator=source)) for name, shape in shapes.items()]
 
 
-def _good(outcomes: Sequence[T | Exception]) -> list[T]:
+def _good[T](outcomes: Sequence[T | Exception]) -> list[T]:
     """Return the results from :func:`side_by_side`, or raise one of its errors, preferring any other to ViewBroken."""
     errors = [outcome for outcome in outcomes if isinstance(outcome, Exception)]
     for error in sorted(errors, key=lambda error: isinstance(error, ViewBroken)):  # the cause before its consequences

@@ -22,5 +22,5 @@ def read(path: Path) -> tuple[str, str, float] | None:
         at = path.stat().st_mtime
         redact = current_secrets().redact  # torch's `@record` may have written the file
         return redact(str(message["message"])), redact(str(message["extraInfo"]["py_callstack"])), at
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

@@ -106,7 +106,7 @@ def _read(folder: Path, job: str) -> dict[Path, Beat | None]:
     for path in _files(folder, job):
         try:
             beat = codec.decode(Beat, path.read_bytes())
-        except (OSError, MalformedMessage):
+        except OSError, MalformedMessage:
             beats[path] = None
         else:
             if not _is_gone(beat):

@@ -1,5 +1,7 @@
 """The entry point that adds `orch torchrun`, and gives coordinators and agents their parts of its jobs."""
 
+from __future__ import annotations
+
 import os
 from typing import TYPE_CHECKING
 
@@ -15,14 +17,14 @@ if TYPE_CHECKING:
 
 
 @hookimpl
-def orch_make_command() -> "click.Command":
+def orch_make_command() -> click.Command:
     from orch_torchrun.cli.command import command
 
     return command
 
 
 @hookimpl
-def orch_make_leader_rules() -> "Rules":
+def orch_make_leader_rules() -> Rules:
     from orch_runtime.api.rules import Rules
     from orch_torchrun.leader import commands, generations, progress
 
@@ -30,14 +32,14 @@ def orch_make_leader_rules() -> "Rules":
 
 
 @hookimpl
-def orch_make_workers(host: "Host") -> "LocalWorkers":
+def orch_make_workers(host: Host) -> LocalWorkers:
     from orch_torchrun.agent.local_ranks import LocalRanks
 
     return LocalRanks(host)
 
 
 @hookimpl
-def orch_run_ended(summary: "Summary") -> None:
+def orch_run_ended(summary: Summary) -> None:
     """Write a failed job's root cause to the command's own error file, if it was given one, as torchrun does."""
     if (path := os.environ.get("TORCHELASTIC_ERROR_FILE")) and (failure := summary.failure) is not None:
         error_file.write(path, failure.message, failure.traceback, failure.at)

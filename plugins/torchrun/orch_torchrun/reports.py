@@ -119,7 +119,7 @@ class SaveReport:
         return self.error if self.is_parked or not self.can_save else ""
 
     @staticmethod
-    def newest(reports: "Iterable[SaveReport]") -> "SaveReport":
+    def newest(reports: Iterable[SaveReport]) -> SaveReport:
         """Return the newest of several ranks' reports. Only a refusal may come from a single rank."""
         return max(reports, key=lambda one: (bool(one.refusal), one.serial))
 

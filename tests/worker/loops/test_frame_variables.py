@@ -82,17 +82,10 @@ def test_an_iterator_can_change_the_counter_of_the_enumerate_that_wraps_it_witho
     assert next(other) == (0, "y")
 
 
-def with_hidden_variable(code, name):
-    """Return the code as Python 3.12 compiles it if a comprehension in it uses this name."""
-    if name in code.co_varnames:
-        return code
-    return code.replace(co_varnames=(*code.co_varnames, name), co_nlocals=code.co_nlocals + 1)
-
-
 def test_a_module_variable_can_be_set_by_name_even_if_a_comprehension_uses_the_same_name():
     text = "count, other = 1, 2\n[count for count in ()]\nframes.assign(sys._getframe(), {'count': 5})"
     script = {"frames": frame_variables, "sys": sys}
-    exec(with_hidden_variable(compile(text, "<script>", "exec"), "count"), script)
+    exec(compile(text, "<script>", "exec"), script)
     assert (script.get("count"), script.get("other")) == (5, 2)
 
 
@@ -113,6 +106,5 @@ def test_a_variable_can_be_read_and_set_from_a_function_in_which_a_comprehension
         f" frames.assign(sys._getframe(), {{'count': 5}})\n return found, eval('count')",
         script,
     )
-    script["train"].__code__ = with_hidden_variable(script["train"].__code__, "count")
     assert script["train"]() == ({"count": 1}, 5)
     assert script["count"] == (1 if is_own else 5)

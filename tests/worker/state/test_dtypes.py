@@ -25,7 +25,7 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.tensorfile import meant, parse, pieces
 from orch_testing.checkpoint import MemoryStore
 
-pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf support is experimental")
+pytestmark = pytest.mark.filterwarnings("ignore:(ComplexHalf|BComplex32) support is experimental")
 
 COMMON = {"float32", "float64", "float16", "bfloat16", "int64", "int32", "int16", "int8", "uint8", "bool", "complex64"}
 ALL = {str(found).removeprefix("torch.") for found in vars(torch).values() if isinstance(found, torch.dtype)}

@@ -238,7 +238,7 @@ def with_buffers(names):
     return model, *stored(model, torch.optim.SGD(model.parameters()))
 
 
-@pytest.mark.filterwarnings("ignore:ComplexHalf support is experimental")
+@pytest.mark.filterwarnings("ignore:(ComplexHalf|BComplex32) support is experimental")
 def test_pt_and_dcp_exports_preserve_every_dtype_that_torch_can_write_in_that_format(tmp_path):
     rare = {name for name in DTYPES if name.startswith("bits")}
     model, store, manifest = with_buffers(DTYPES.keys() - rare - {"bool"})

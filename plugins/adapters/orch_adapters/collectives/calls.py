@@ -15,7 +15,7 @@ from orch_runtime.api.training import AdapterSession
 TESTED_STEPS = (1, 10, 100, 1000, 10_000)  # a warm-up may keep a call's result out of the first losses
 TESTED = "#tested "  # the prefix of the job decision that records that a call has been tested
 
-_current: "Collectives | None" = None
+_current: Collectives | None = None
 
 
 class OtherRanks(Enum):

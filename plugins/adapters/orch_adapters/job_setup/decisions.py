@@ -9,12 +9,9 @@ import sys
 import threading
 import zlib
 from collections import Counter
-from typing import TypeVar
 
 from orch_runtime.api.script_source import script_frames
 from orch_runtime.api.training import AdapterSession, adapter_session
-
-T = TypeVar("T")
 
 SETUP_END = "the end of the first set-up"  # the key of the decision that stores that moment's Unix time
 
@@ -56,7 +53,7 @@ def name_in_run(label: str) -> str:
     return f"{name} {_visits[name]}"
 
 
-def decide(name: str, value: T) -> T:
+def decide[T](name: str, value: T) -> T:
     """Agree with all workers on one value for the key `name`, and return it. `value` is this worker's proposal.
 
     The first proposal wins, and remains valid when the job is resumed. Once training has begun, this function simply

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.hooks import RemovableHandle
 
@@ -23,8 +23,6 @@ from orch_adapters.main_worker.journal import journal_of
 from orch_runtime.api.script_source import is_own
 from orch_runtime.api.training import FileEvent, Operation, listening, open_for_writing
 
-T = TypeVar("T")
-
 MOST_ITEMS = 1000
 MOST_FILES = 8  # of one hook, in the journal
 IGNORED = ("__builtins__", "already_saved", "__warningregistry__")
@@ -32,7 +30,7 @@ IGNORED = ("__builtins__", "already_saved", "__warningregistry__")
 AsOther = Callable[[], AbstractContextManager[object]]
 
 
-def run_hook(as_other: AsOther, hook: Callable[..., T], *args: Any, **options: Any) -> T:
+def run_hook[T](as_other: AsOther, hook: Callable[..., T], *args: Any, **options: Any) -> T:
     """Call a framework hook that runs before training, without letting it write its files a second time.
 
     `hook` is a bound method. If a previous worker has completed it as rank 0 and its files still exist, it runs inside

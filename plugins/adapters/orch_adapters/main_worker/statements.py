@@ -62,7 +62,7 @@ HOOKS = Patch(
 MOST = 64  # the most statements that are recorded between two steps
 SAMPLED = 256  # elements of the first and the last trained parameter, which show whether the weights have changed
 
-_active: "MainStatements | None" = None
+_active: MainStatements | None = None
 
 
 class MissingSaves(OrchError):

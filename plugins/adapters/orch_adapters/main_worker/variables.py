@@ -47,7 +47,7 @@ class _AllMarks(NamedTuple):
     awake: Marks
     dormant: Mapping[Path, Marks]
 
-    def beside(self, other: "_AllMarks") -> Marks:
+    def beside(self, other: _AllMarks) -> Marks:
         """Return the fingerprints to compare with `other`: all except those of containers that are dormant in both."""
         own = (marks for path, marks in self.dormant.items() if other.dormant.get(path) is not marks)
         return functools.reduce(operator.or_, own, self.awake)
@@ -107,7 +107,7 @@ class MainVariables:
 
     def _store(self) -> None:
         entries = self._state.dormant.table(self._own).entries
-        changes = Changes()
+        changes: Changes = {}
         self._own = {path for path in self._own if path in entries or self._state.existed(path)}
         names = self._names(self._own)
         for path in (path for path in self._own if self._name(path) not in self._common):

@@ -1,4 +1,4 @@
-"""Calls of the C library that Python 3.11 does not offer."""
+"""Calls of the C library that Python does not offer."""
 
 import ctypes
 import os

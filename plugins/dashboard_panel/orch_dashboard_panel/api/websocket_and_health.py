@@ -44,7 +44,7 @@ def router(board: DashboardState) -> APIRouter:
                 async for text in socket.iter_text():  # until the viewer disconnects
                     _handle_message(text, board, viewer)
                 sending.cancel()
-        except* (WebSocketDisconnect, OSError, RuntimeError):
+        except* WebSocketDisconnect, OSError, RuntimeError:
             pass  # a viewer may leave at any moment
         finally:
             board.feed.leave(viewer)

@@ -41,7 +41,7 @@ class BrowserTab(JSComponent):
         """Return the browser's time zone, or only its present offset if this host does not know the zone."""
         try:
             return ZoneInfo(self.zone_name)
-        except (LookupError, ValueError, OSError):
+        except LookupError, ValueError, OSError:
             return timezone(timedelta(minutes=self.zone_offset_min))
 
     def zoomed_times(self) -> tuple[float, float] | None:

@@ -59,7 +59,7 @@ class _Histogram:
         self._counts: dict[int, Floats] = {}
 
     @classmethod
-    def if_exponential(cls, by_bound: dict[str, Series]) -> "_Histogram | None":
+    def if_exponential(cls, by_bound: dict[str, Series]) -> _Histogram | None:
         """Return None unless the bounds are consecutive ones of the dashboard's exponential scale."""
         finite = {bucket_index(bound): series for bound, series in by_bound.items() if bound != INFINITE}
         buckets = {index: series for index, series in finite.items() if index is not None}

@@ -8,7 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, assert_never
+from typing import Any, Final, assert_never
 
 import numpy as np
 
@@ -51,7 +51,7 @@ class Row:
     present: Flags
     name: str = ""
 
-    def with_values(self, values: Floats) -> "Row":
+    def with_values(self, values: Floats) -> Row:
         """Return a copy of this series with new `values` and no metric name, because PromQL functions drop the name."""
         return Row(self.labels, values, self.present)
 
@@ -65,7 +65,7 @@ class Matrix:
     rows: Sequence[Row] = field(default_factory=tuple)
 
 
-Result: TypeAlias = Floats | list[Row]  # a scalar's values, or a vector
+type Result = Floats | list[Row]  # a scalar's values, or a vector
 
 
 def evaluate(
@@ -400,7 +400,7 @@ def _with_labels_of(row: Row, others: Sequence[Row]) -> list[Row]:
 def _bound_of(row: Row) -> float | None:
     try:
         return float(dict(row.labels)[LE])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

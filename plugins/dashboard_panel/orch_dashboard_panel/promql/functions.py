@@ -7,15 +7,15 @@ A range function, such as `rate(x[5m])`, computes one result for each of the que
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from orch_dashboard_panel.series_buffers import MAXIMUM, MEAN, MINIMUM, Floats
 
-Ints: TypeAlias = NDArray[np.int64]
-Flags: TypeAlias = NDArray[np.bool_]
+type Ints = NDArray[np.int64]
+type Flags = NDArray[np.bool_]
 EXTRAPOLATION_THRESHOLD = 1.1  # extrapolate to a window's edge if it is within this many mean sample intervals
 SCALE = 2.0**64  # dividing by it is exact, and keeps the sum of the largest floats finite
 
@@ -51,7 +51,7 @@ class Windows:
 
 
 # the second argument is the function's scalar parameter, if it has one
-RangeFunction: TypeAlias = Callable[[Windows, Floats], Floats]
+type RangeFunction = Callable[[Windows, Floats], Floats]
 
 
 def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
@@ -88,7 +88,8 @@ def _without_resets(values: Floats) -> Floats:
     if len(values) < 2:
         return values
     reset_amounts = np.where(values[1:] < values[:-1], values[:-1], 0.0)
-    return values + np.concatenate(([0.0], np.cumsum(reset_amounts)))
+    offsets: Floats = np.concatenate(([0.0], np.cumsum(reset_amounts)))
+    return values + offsets
 
 
 def _instant(windows: Windows, *, counter: bool, per_second: bool) -> Floats:

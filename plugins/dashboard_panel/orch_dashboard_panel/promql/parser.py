@@ -5,7 +5,7 @@ import difflib
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
 from orch_dashboard_panel.metric_names import plain
 from orch_dashboard_panel.promql.syntax import (
@@ -30,8 +30,6 @@ from orch_dashboard_panel.promql.syntax import (
     kind_of,
 )
 from orch_dashboard_panel.safe_regex import PatternError, fully_matches
-
-T = TypeVar("T")
 
 LENGTH_LIMIT = 10_000  # characters
 DEPTH_LIMIT = 60
@@ -309,7 +307,7 @@ class _Parser:
 
     # ---- tokens
 
-    def _list(self, opening: str, parse_item: Callable[[], T], closing: str) -> list[T]:
+    def _list[T](self, opening: str, parse_item: Callable[[], T], closing: str) -> list[T]:
         """Parse a comma-separated list between two brackets. A trailing comma is allowed."""
         self._expect(opening)
         items = []

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from enum import StrEnum
-from typing import TypeAlias
 
 from orch_dashboard_panel.safe_regex import fully_matches
 
@@ -75,7 +74,7 @@ class Selector:
 @dataclass(frozen=True, slots=True)
 class Negation:
     position: int
-    operand: "Expression"
+    operand: Expression
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +91,8 @@ class Matching:
 class Binary:
     position: int
     operator: str
-    left: "Expression"
-    right: "Expression"
+    left: Expression
+    right: Expression
     as_bool: bool = False
     matching: Matching = Matching()
 
@@ -102,8 +101,8 @@ class Binary:
 class Aggregation:
     position: int
     operator: str
-    operand: "Expression"
-    parameter: "Expression | None" = None
+    operand: Expression
+    parameter: Expression | None = None
     labels: tuple[str, ...] = ()
     without: bool = False
 
@@ -112,10 +111,10 @@ class Aggregation:
 class Call:
     position: int
     function: str
-    arguments: "tuple[Expression, ...]"
+    arguments: tuple[Expression, ...]
 
 
-Expression: TypeAlias = Number | Text | Selector | Negation | Binary | Aggregation | Call
+type Expression = Number | Text | Selector | Negation | Binary | Aggregation | Call
 
 COMPARISONS = frozenset({"==", "!=", ">", "<", ">=", "<="})
 SET_OPERATORS = frozenset({"and", "or", "unless"})

@@ -57,7 +57,7 @@ class Selected:
     color: str
 
     @classmethod
-    def of(cls, job: Job, color: str) -> "Selected":
+    def of(cls, job: Job, color: str) -> Selected:
         """Load the curves of `job`, reusing the curves that another viewer has loaded for the same job snapshot."""
         known = _in_use.get(id(job))
         curves = known.curves if known is not None else {} if job.state == UNREADABLE else job.arrays()
@@ -91,7 +91,7 @@ class Selected:
         return elapsed
 
 
-_in_use: "WeakValueDictionary[int, Selected]" = WeakValueDictionary()  # by the id of its job
+_in_use: WeakValueDictionary[int, Selected] = WeakValueDictionary()  # by the id of its job
 
 
 def drawable(values: Floats, *, is_log: bool) -> Floats:

@@ -7,7 +7,6 @@ A value may also be a function that takes an array of seconds since the job's st
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import numpy as np
 
@@ -23,7 +22,7 @@ BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0
 SHARES = {"data": 0.02, "forward": 0.3, "backward": 0.5, "sync": 0.1, "wait": 0.03, "optimizer": 0.05}
 PARTS = {"detect": 0.05, "agree": 0.15, "reform": 0.2, "redo": 0.6}
 
-Curve: TypeAlias = float | Callable[[Floats], Floats]
+type Curve = float | Callable[[Floats], Floats]
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -19,7 +19,7 @@ from recordings import stored
 from recordings.generated import GIB, Death, GeneratedJob
 
 HERE = Path(__file__).parent
-Why: TypeAlias = Mapping[str, str]
+type Why = Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from orch_demo.claims import Claim
 from orch_demo.job import SEED, is_full, of_the_user
@@ -35,8 +35,6 @@ VARIABLES = {
 PACE = {"PAUSE": "0.2", "CRAWL_AT": "40"}
 STACKS_S = 20.0
 EXCEPTION = re.compile(r"^[\w.]+Error: .*", re.MULTILINE)
-
-T = TypeVar("T")
 
 
 class Skipped(Exception):
@@ -67,26 +65,26 @@ class Workspace:
     deadline: float
     claims: list[Claim] = field(default_factory=list)
     figures: dict[str, float] = field(default_factory=dict)
-    jobs: list["Job"] = field(default_factory=list)
+    jobs: list[Job] = field(default_factory=list)
 
     @property
     def left_s(self) -> float:
         return max(0.0, self.deadline - time.monotonic())
 
-    def python(self, name: str, script: str, settings: Settings) -> "Job":
+    def python(self, name: str, script: str, settings: Settings) -> Job:
         """Prepare a script's run under plain Python. As in the methods below, `name` is its working directory's."""
         job = Job(self, name, script, settings, lambda _: [sys.executable])
         job.env |= {"ORCH_SHARDS": str(settings.shards), "ORCH_SUMMARY": str(job.summary_path)}
         return job
 
-    def run(self, name: str, script: str, settings: Settings, *options: str, workers: int) -> "Job":
+    def run(self, name: str, script: str, settings: Settings, *options: str, workers: int) -> Job:
         """Prepare a job of `orch run`."""
         counts = f"--workers={workers}", f"--shards={settings.shards}", f"--seed={SEED}"
         shared = ["--transport=links"] * (self.machine.devices == 1)  # NCCL refuses two ranks on one GPU
         words = "--config=off", *counts, *shared, *options
         return Job(self, name, script, settings, lambda own: [*ORCH, "run", *own, *words])
 
-    def torchrun(self, name: str, script: str, settings: Settings, *options: str) -> "Job":
+    def torchrun(self, name: str, script: str, settings: Settings, *options: str) -> Job:
         """Prepare a job of `orch torchrun`."""
         return Job(self, name, script, settings, lambda own: [*ORCH, "torchrun", *own, *options])
 
@@ -150,7 +148,7 @@ class Job(LiveJob):
     def release(self) -> None:
         self._gate.touch()
 
-    def wait_for(self, what: str, look: Callable[[], T | None]) -> T:
+    def wait_for[T](self, what: str, look: Callable[[], T | None]) -> T:
         """Return the first true value of `look`. Raises Failed if the job ends first, and Hung at the deadline."""
         try:
             return self.until(what, look, self.workspace.left_s)

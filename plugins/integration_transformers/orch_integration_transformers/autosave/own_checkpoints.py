@@ -54,7 +54,7 @@ def _has_weights(path: Path) -> bool:
 def _state_in(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((path / "trainer_state.json").read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -30,7 +30,7 @@ class SaveMetadata:
     lost_best: str = ""  # the best checkpoint, if a resume has not found it
 
     @staticmethod
-    def of(record: Record) -> "SaveMetadata":
+    def of(record: Record) -> SaveMetadata:
         return SaveMetadata(**json.loads(record.facts))
 
     def encode(self) -> str:

@@ -87,7 +87,7 @@ def _of_torchrun(typed: Namespace, defaults: Namespace) -> Unwrapped:
 
 def _gpus() -> int:
     """Return the number of processes that TRL starts on this host by default."""
-    return max(1, getattr(torch, "accelerator", torch.cuda).device_count())  # that module came with PyTorch 2.6
+    return max(1, torch.accelerator.device_count())
 
 
 def _without(words: Sequence[str], removed: Sequence[str]) -> tuple[str, ...]:

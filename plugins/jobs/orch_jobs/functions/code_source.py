@@ -33,7 +33,7 @@ def source_of(code: CodeType) -> CodeSource | None:
         whole, statements = _compiled(text, flags)
         around = [one for one in statements if code.co_firstlineno in _lines(one)]
         alone = _compile(ast.Module(around, []), flags)  # IPython compiles each statement by itself
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return None
     for compiled in (whole, alone):
         if code in (found := _named(compiled, code.co_qualname, code.co_firstlineno)):

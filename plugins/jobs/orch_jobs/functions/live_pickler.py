@@ -4,6 +4,7 @@ cloudpickle handles the classes. Functions are handled here, because orch needs 
 keep: code from a real file, the real ``__main__`` as their globals, and variables that several closures share.
 """
 
+import annotationlib
 import dis
 import functools
 import importlib
@@ -29,7 +30,7 @@ from orch_runtime.api.training import Run
 MAIN: Final = "__main__"
 ATTRIBUTES: Final = (
     *("__name__", "__qualname__", "__module__", "__doc__"),
-    *("__defaults__", "__kwdefaults__", "__annotations__", "__dict__"),
+    *("__defaults__", "__kwdefaults__", "__dict__"),
 )
 GLOBAL_ACCESS: Final = ("LOAD_GLOBAL", "LOAD_NAME", "DELETE_GLOBAL")
 #: Names that would mean something else in a worker, and what to do instead.
@@ -132,7 +133,8 @@ class LivePickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_function(self, function: FunctionType, module: str) -> tuple[Any, ...]:
         self.needs.modules.add(module)
         variables = self._variables(function) if module == MAIN else {}
-        state = variables, {name: getattr(function, name) for name in ATTRIBUTES}
+        attributes = {name: getattr(function, name) for name in ATTRIBUTES}
+        state = variables, attributes | {"__annotations__": _annotations(function)}
         arguments = module, self._code(function.__code__, module), function.__closure__
         return _new_function, arguments, state, None, None, _fill_function
 
@@ -201,6 +203,14 @@ def _contents(cell: CellType) -> tuple[object] | None:
 
 
 # ---------------------------------------------------------------- called by the pickle, in a worker
+
+
+def _annotations(function: FunctionType) -> dict[str, Any]:
+    """Return a function's annotations, as text if they name something that exists only for type checkers."""
+    try:
+        return function.__annotations__
+    except NameError:
+        return annotationlib.get_annotations(function, format=annotationlib.Format.STRING)
 
 
 def _new_function(module: str, code: tuple[str, int, int] | bytes, closure: tuple[CellType, ...] | None) -> object:

@@ -9,7 +9,6 @@ import math
 import statistics
 from collections.abc import Callable, Generator, Sequence
 from itertools import cycle
-from typing import TypeVar
 
 from orch_replay.messages import Cause, Measure, PassResult
 
@@ -20,7 +19,6 @@ MOST_SAMPLES = 8  # per shard
 MOST_SHARDS = 8
 
 Trial = tuple[int, ...]  # for each position in a shard, the position of the sample that is put there
-Item = TypeVar("Item")
 
 
 def suspects(shards: Sequence[PassResult]) -> list[Cause]:
@@ -49,7 +47,7 @@ def value_of(result: PassResult, measure: Measure) -> float | None:
     return math.nan if result.loss is None and result.gradient_norm is None and result.non_finite else result.loss
 
 
-def search(
+def search[Item](
     cause: Cause, count: int, compute: Callable[[Trial], Generator[Item, None, float]]
 ) -> Generator[Item, None, tuple[list[int], float | None]]:
     """Find the samples behind a suspect shard of `count` samples. `compute` runs a trial and returns the measure.

@@ -54,7 +54,7 @@ def _busy_gpus() -> set[str]:
     """Return the UUIDs of the NVIDIA GPUs that are known to be in use."""
     try:
         output = subprocess.run(QUERY, capture_output=True, text=True, timeout=QUERY_TIMEOUT_S, check=False).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return set()
     rows = re.findall(r"GPU-(\S+), (\d+), (\d+)", output)
     return {uuid for uuid, used, total in rows if int(used) > BUSY_SHARE * int(total)}

@@ -189,5 +189,4 @@ def _non_finite_rows(data: Any, count: int) -> list[int]:
 
 
 def _set_compiling(is_on: bool) -> None:
-    if hasattr(torch.compiler, "set_stance"):  # since PyTorch 2.6
-        torch.compiler.set_stance("default" if is_on else "force_eager")
+    torch.compiler.set_stance("default" if is_on else "force_eager")

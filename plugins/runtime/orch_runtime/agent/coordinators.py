@@ -48,7 +48,7 @@ logger = logging.getLogger(__name__)
 @dataclass(slots=True)
 class _Replica:
     id: CoordinatorId
-    on_exit: Callable[["_Replica", Child], None]  # a method of its current supervisor
+    on_exit: Callable[[_Replica, Child], None]  # a method of its current supervisor
     child: Child | None = None
     failed_starts: int = 0
     due_at: float = float("-inf")
@@ -104,7 +104,7 @@ class Coordinators:
         self._replicas = [known.get(which) or _Replica(which, self._ended) for which in ids]
         self._changed()
 
-    def take_over(self, earlier: "Coordinators") -> None:
+    def take_over(self, earlier: Coordinators) -> None:
         """Take over the supervision of running coordinator processes from `earlier`, another instance of this class.
 
         Afterwards this object supervises only those processes, and `earlier` supervises none.

@@ -315,7 +315,7 @@ def is_unfinished(path: Path) -> bool:
     """
     try:
         return bool(codec.decode(JobFile, (path / DESCRIPTION).read_bytes()).on) and not (path / SUMMARY).exists()
-    except (OSError, MalformedMessage):
+    except OSError, MalformedMessage:
         return False
 
 

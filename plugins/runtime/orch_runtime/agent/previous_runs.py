@@ -24,6 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from orch_core.contracts.job import SAVED_STATE
+from orch_core.filesystem import exists
 from orch_runtime.checkpoints.manifests import MANIFEST
 from orch_runtime.local import own_files
 from orch_runtime.local.crash_note import last_step
@@ -54,12 +55,12 @@ def archive_last_run(path: Path, empty_folders: Iterable[Path]) -> Path | None:
     previous = path / PREVIOUS
     staging = path / LEAVING
     bring_back(path)
-    if not staging.exists():
-        if not (path / EVENTS).exists():
+    if not exists(staging):
+        if not exists(path / EVENTS):
             own_files.delete(empty_folders, own_files.RUN)
             return None
         staging.mkdir(mode=0o700)
-    if (path / DESCRIPTION).exists():
+    if exists(path / DESCRIPTION):
         shutil.copy2(path / DESCRIPTION, staging)
     own_files.move(path, staging, own_files.RUN, staying=DESCRIPTION)
     if _has_finished(staging) or _has_finished(previous):
@@ -141,9 +142,9 @@ def _delete(entries: Iterable[Path]) -> None:
 def _merge(source: Path, target: Path) -> None:
     for entry in [entry for entry in source.iterdir() if _has_checkpoints(entry)]:
         destination = target / entry.name
-        if not destination.exists():
+        if not exists(destination):
             os.replace(entry, destination)
-        elif not (entry.is_symlink() or (entry / MANIFEST).exists()):
+        elif not (entry.is_symlink() or exists(entry / MANIFEST)):
             _merge(entry, destination)
 
 
@@ -156,12 +157,12 @@ def _has_resumed(path: Path) -> bool:
     try:
         spec = json.loads((path / DESCRIPTION).read_bytes())["spec"]
         return bool(spec["resume"] or spec["auto_resume"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False
 
 
 def _has_finished(path: Path) -> bool:
     try:
         return bool(json.loads((path / SUMMARY).read_bytes())["status"] == "finished")
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return False  # the run was killed before it wrote a summary

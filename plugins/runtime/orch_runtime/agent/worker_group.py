@@ -35,19 +35,19 @@ class GroupOwner(Protocol):
     def open_log(self, process: str) -> int:
         """Return a new file descriptor to use as stdout and stderr of the worker process named `process`."""
 
-    def started(self, group: "WorkerGroup") -> None:
+    def started(self, group: WorkerGroup) -> None:
         """Handle the start of one of a worker's processes. This is called for each, beginning with local rank 0."""
 
-    def dies(self, group: "WorkerGroup", number: int) -> None:
+    def dies(self, group: WorkerGroup, number: int) -> None:
         """Record that the worker is being killed by the signal `number`. Some of its processes may still be exiting."""
 
-    def ended(self, group: "WorkerGroup") -> None:
+    def ended(self, group: WorkerGroup) -> None:
         """Handle the end of a worker, after all of its processes have exited and been reaped.
 
         This is not called for a worker that never got to start a process.
         """
 
-    def cannot_start(self, group: "WorkerGroup", error: ConfigurationError) -> None:
+    def cannot_start(self, group: WorkerGroup, error: ConfigurationError) -> None:
         """Record that one of the worker's processes cannot be created. The others are being killed."""
 
 

@@ -4,6 +4,8 @@ Importing this module loads no library. The script may use a framework such as L
 without orch. The query functions here then answer as if training had not begun.
 """
 
+from __future__ import annotations
+
 import atexit
 import functools
 import sys
@@ -250,6 +252,6 @@ def _call_before(imports: ImportHooks, module: str, method: str, report: Callabl
     imports.after(module, patch)
 
 
-def _session() -> "Session | None":
+def _session() -> Session | None:
     run = getattr(sys.modules.get(_RUN), "_run", None)
     return None if run is None else run._session

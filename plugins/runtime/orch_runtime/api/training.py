@@ -27,7 +27,6 @@ from orch_runtime.worker.failures.refusals import declare_processes
 from orch_runtime.worker.internals.frame_variables import assign as assign_variables
 from orch_runtime.worker.internals.frame_variables import callers as calling_frames
 from orch_runtime.worker.internals.frame_variables import readers, shift_readers
-from orch_runtime.worker.internals.frame_variables import release as release_variables
 from orch_runtime.worker.internals.frame_variables import seen as named_variables
 from orch_runtime.worker.internals.frame_variables import variables as local_variables
 from orch_runtime.worker.internals.loop_body import ITEMS, Body, Done

@@ -7,16 +7,12 @@ transferring the checkpoint's data.
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 AT_ONCE = 16
 FEW = 16  # up to this many requests are made in turn, in the calling thread
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-def for_each(request: Callable[[T], R], items: Sequence[T], at_once: int = AT_ONCE) -> list[R]:
+def for_each[T, R](request: Callable[[T], R], items: Sequence[T], at_once: int = AT_ONCE) -> list[R]:
     """Call `request` on each of `items`, in up to `at_once` threads, and return the results in order.
 
     If a call raises an error, no further calls are started and that error is raised here.

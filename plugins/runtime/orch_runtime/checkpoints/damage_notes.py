@@ -54,6 +54,6 @@ def read(store: CheckpointStore, key: str) -> TensorFileRow | None:
     """Return the section of the file `key` that was found damaged, or None if there is no readable note."""
     try:
         section = msgspec.json.decode(store.get(f"{key}{SUFFIX}"), type=TensorFileRow)
-    except (KeyError, msgspec.DecodeError):
+    except KeyError, msgspec.DecodeError:
         return None
     return section if section["key"] == key else None

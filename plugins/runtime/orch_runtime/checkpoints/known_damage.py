@@ -32,7 +32,7 @@ class KnownDamage:
     A process that lists the store again can pass its `previous` judge, so that unchanged files are not read again.
     """
 
-    def __init__(self, store: CheckpointStore, keys: Collection[str], previous: "KnownDamage | None" = None) -> None:
+    def __init__(self, store: CheckpointStore, keys: Collection[str], previous: KnownDamage | None = None) -> None:
         self._store = store
         self._keys = keys
         self._bases: dict[str, _Bases] = {}  # by the key of their list

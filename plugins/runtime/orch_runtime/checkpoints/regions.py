@@ -17,7 +17,7 @@ class Box:
     shape: tuple[int, ...]
 
     @classmethod
-    def around(cls, shape: Sequence[int]) -> "Box":
+    def around(cls, shape: Sequence[int]) -> Box:
         """Return the box that is a whole tensor of this shape."""
         return cls((0,) * len(shape), tuple(shape))
 
@@ -25,7 +25,7 @@ class Box:
     def elements(self) -> int:
         return prod(self.shape)
 
-    def __and__(self, other: "Box") -> "Box":
+    def __and__(self, other: Box) -> Box:
         """Return the intersection, which may have no elements."""
         rows = [*zip(self.offsets, self.shape, other.offsets, other.shape, strict=True)]
         sizes = (max(0, min(a + n, b + m) - max(a, b)) for a, n, b, m in rows)
@@ -38,7 +38,7 @@ class Box:
             position = position * size + at - offset
         return position
 
-    def span(self, inner: "Box") -> tuple[int, int]:
+    def span(self, inner: Box) -> tuple[int, int]:
         """Return the range of this box's flattened elements that must be read to get the smaller box `inner`.
 
         The result is (start, stop), as for a slice. `inner` must not be empty.

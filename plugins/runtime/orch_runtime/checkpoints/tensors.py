@@ -321,7 +321,7 @@ class Layout:
     missing: dict[str, str]  # exported name -> dtype, for tensors whose dtype the format lacks
 
     @classmethod
-    def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]], trust: str = "") -> "Layout":
+    def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]], trust: str = "") -> Layout:
         """Compute the header and byte offsets of a safetensors file that will hold `tensors`.
 
         `names` maps each tensor's key in the checkpoint to its names in the new file. Tied weights have several names.

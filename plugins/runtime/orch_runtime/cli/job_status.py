@@ -208,7 +208,7 @@ def _local_checkpoint(path: Path) -> NewestCheckpoint | None:
     try:
         stores = [store_of(path, spec) for spec in locations(path) if not scheme_of(spec.checkpoint)]
         run = next(filter(None, (runs.read(store).meant for store in stores)))
-    except (OrchError, OSError, StopIteration):
+    except OrchError, OSError, StopIteration:
         return None  # the plugin is not installed, or there is no complete checkpoint
     age_s = max(0.0, time.time() - run.manifest["written_at"])
     return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}

@@ -27,7 +27,7 @@ def startup_messages(options: RunOptions) -> list[str]:
         return _about(options.resumed)
     try:
         found = [*_stored_runs(options)]
-    except (OrchError, OSError):
+    except OrchError, OSError:
         found = []  # a store may be slow or broken; the job reports that itself
     if options.auto_resume:
         reasons = filter(None, (stored.runs.passed_over(stored.runs.meant) for stored in found))

@@ -78,7 +78,7 @@ def _logged_outcome(path: Path, update_id: str) -> UpdateJson:
     """Read the result of a code update (`orch update`) from an ended job's summary file. Raises OrchError."""
     try:
         update: UpdateJson | None = json.loads((path / "summary.json").read_bytes()).get("update")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         update = None
     if update is None or update["id"] != update_id or UpdateStage(update["stage"]).is_open:
         raise OrchError("the job has no record of this update's outcome: `orch status` shows which code it has run")

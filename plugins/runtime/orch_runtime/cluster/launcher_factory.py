@@ -105,5 +105,5 @@ def reaches(launcher: Launcher, hosts: Collection[str]) -> bool:
     """
     try:
         return not hosts or bool(launcher.agents()) or any(map(launcher.is_dead, hosts))
-    except (OSError, OrchError):
+    except OSError, OrchError:
         return False

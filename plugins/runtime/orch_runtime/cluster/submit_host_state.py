@@ -61,7 +61,7 @@ def read(path: Path) -> Submission:
     """
     try:
         return codec.decode(Submission, (path / FILE).read_bytes())
-    except (OSError, MalformedMessage):
+    except OSError, MalformedMessage:
         return Submission()
 
 

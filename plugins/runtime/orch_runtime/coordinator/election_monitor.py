@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 class ElectionMonitor:
     """A monitor that polls the consensus status, because backends have no hook that reports a leader change."""
 
-    def __init__(self, consensus: Consensus, obstacles: "Obstacles | None" = None) -> None:
+    def __init__(self, consensus: Consensus, obstacles: Obstacles | None = None) -> None:
         self._consensus = consensus
         self._obstacles = obstacles
         self.has_taken_over = False  # this replica leads, and has committed its first cluster state

@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
@@ -53,7 +52,6 @@ GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED = 1
 WRONG_USE = 2
 
-T = TypeVar("T")
 Viewer = Callable[[ClusterState | None], None]
 
 logger = logging.getLogger(__name__)
@@ -290,7 +288,7 @@ def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.soc
     )
 
 
-def _read(kind: type[T], path: Path, what: str) -> T:
+def _read[T](kind: type[T], path: Path, what: str) -> T:
     """Decode a file that the agent has written. Raises ConfigurationError if it is missing or malformed."""
     try:
         return codec.decode(kind, path.read_bytes())

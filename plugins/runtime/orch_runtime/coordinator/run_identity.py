@@ -137,7 +137,7 @@ def _saved_key(file: Path) -> str:
     """Return the key in an agent's saved cluster state, or "" if no leader has written one yet."""
     try:
         return codec.decode(_Owner, file.read_bytes()).run_key
-    except (FileNotFoundError, MalformedMessage):
+    except FileNotFoundError, MalformedMessage:
         return ""
 
 

@@ -45,7 +45,7 @@ class Curve:
     time: NDArray[np.float64]
     value: NDArray[np.float64]
 
-    def __getitem__(self, rows: "slice | NDArray[np.intp] | NDArray[np.bool_]") -> "Curve":
+    def __getitem__(self, rows: slice | NDArray[np.intp] | NDArray[np.bool_]) -> Curve:
         return Curve(self.step[rows], self.time[rows], self.value[rows])
 
 

@@ -1,5 +1,7 @@
 """Foreground execution of an agent, with terminal output and a log file, for `orch run`, `agent` and `worker`."""
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import logging
@@ -42,15 +44,15 @@ LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
 def run_agent(
-    folder: "JobFolder",
-    job: "JobFile",
+    folder: JobFolder,
+    job: JobFile,
     summary_path: Path | None,
     words: Sequence[str] = (),
     *,
-    part: "Part | None" = None,
-    make_agent: "Callable[[JobFolder, JobFile, JobDisplay, Part], Agent] | None" = None,
-    hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
-    run: "Run" = asyncio.run,
+    part: Part | None = None,
+    make_agent: Callable[[JobFolder, JobFile, JobDisplay, Part], Agent] | None = None,
+    hint: Callable[[Failure | None], list[str]] = lambda _: [],
+    run: Run = asyncio.run,
     is_launched: bool = False,
 ) -> int:
     """Run this host's agent to its end, print and save the job summary, and return the exit code.
@@ -93,7 +95,7 @@ def run_agent(
     return outcome.exit_code
 
 
-def startup_notes(folder: "JobFolder", job: "JobFile", here: int) -> Iterator[str]:
+def startup_notes(folder: JobFolder, job: JobFile, here: int) -> Iterator[str]:
     """Yield messages for the start of a job, such as where the previous run's files have been moved.
 
     `here` is the number of workers on this host. If there are several and the host forbids them to access each other's
@@ -108,16 +110,16 @@ def startup_notes(folder: "JobFolder", job: "JobFile", here: int) -> Iterator[st
 
 
 def supervise(
-    make_agent: "Callable[[], Agent]",
+    make_agent: Callable[[], Agent],
     name: str,
-    folder: "JobFolder",
-    job: "JobFile",
+    folder: JobFolder,
+    job: JobFile,
     summary_path: Path | None,
-    display: "JobDisplay",
-    run: "Run" = asyncio.run,
+    display: JobDisplay,
+    run: Run = asyncio.run,
     *,
-    role: "Role",
-) -> "Outcome | None":
+    role: Role,
+) -> Outcome | None:
     """Run an agent until it ends, save the job's summary, and return that summary with the exit code.
 
     A host that has submitted a job to other hosts may disconnect while the job continues. In that case no summary is
@@ -159,7 +161,7 @@ def supervise(
 
 
 def closing_text(
-    path: Path, summary: "Summary", width: int, *, advice: Sequence[str] = (), is_submitted: bool = False
+    path: Path, summary: Summary, width: int, *, advice: Sequence[str] = (), is_submitted: bool = False
 ) -> str:
     """Return the text that is printed when a job ends.
 

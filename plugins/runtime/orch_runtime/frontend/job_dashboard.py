@@ -1,5 +1,7 @@
 """The dashboard that `orch run --dashboard` starts, and the OpenTelemetry variables that send telemetry to it."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -37,12 +39,12 @@ class DashboardInfo:
 
     words: Sequence[str] = ()  # messages to print at startup
     receiver_for_hosts: str = ""  # see `Dashboard.receiver_for_hosts`
-    dashboard: "Dashboard | None" = None
+    dashboard: Dashboard | None = None
 
 
 @contextlib.contextmanager
 def show_dashboard(
-    options: DashboardOptions, folder: "JobFolder", job: "JobFile", host: str = ""
+    options: DashboardOptions, folder: JobFolder, job: JobFile, host: str = ""
 ) -> Iterator[DashboardInfo]:
     """Run the job's dashboard in a separate process during a `with` block, if `--dashboard` was given.
 

@@ -35,7 +35,7 @@ class CodeArchive:
     packages: tuple[str, ...] = ()  # the paths of the packages and modules outside the folder
 
     @classmethod
-    def read(cls, path: Path) -> "CodeArchive":
+    def read(cls, path: Path) -> CodeArchive:
         """Read the archive at `path`, whose name is its digest. Raises ConfigurationError."""
         try:
             data = path.read_bytes()

@@ -98,7 +98,7 @@ def _notes(path: Path) -> Iterator[CrashNote | None]:
     for _, text in sorted(records, reverse=True):
         try:
             yield None if json.loads(text) is None else decode(CrashNote, text)
-        except (MalformedMessage, ValueError):
+        except MalformedMessage, ValueError:
             yield None
 
 
@@ -163,5 +163,5 @@ def read_view(path: Path) -> int | None:
     """Return the view number that :func:`write_view` recorded, or None if it is unknown."""
     try:
         return int(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -136,7 +136,7 @@ class IgnoreRules:
     specs: tuple[tuple[Path, GitIgnoreSpec, GitIgnoreSpec], ...] = ()  # the folder, and patterns for files and folders
 
     @classmethod
-    def above(cls, folder: Path) -> "IgnoreRules":
+    def above(cls, folder: Path) -> IgnoreRules:
         """Return the .gitignore rules that `folder` inherits from the enclosing git repository.
 
         There are none if the repository ignores the whole folder, which is then not a part of it. Raises OSError.
@@ -153,7 +153,7 @@ class IgnoreRules:
                 return cls()
         return rules
 
-    def within(self, folder: Path) -> "IgnoreRules":
+    def within(self, folder: Path) -> IgnoreRules:
         """Return these rules together with those of the ignore file in `folder`. Raises OSError."""
         return self._with(folder, folder / GITIGNORE)
 
@@ -169,7 +169,7 @@ class IgnoreRules:
                 return verdict
         return False
 
-    def _with(self, base: Path, file: Path) -> "IgnoreRules":
+    def _with(self, base: Path, file: Path) -> IgnoreRules:
         if not file.is_file():
             return self
         text = _encodable(file.read_text(encoding="utf-8-sig", errors="surrogateescape"))

@@ -19,12 +19,9 @@ import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from typing import TypeVar
 from urllib.parse import quote, quote_plus, unquote
 
 from orch_core.contracts.errors import ConfigurationError
-
-T = TypeVar("T")
 
 DECLARED = "ORCH_SECRETS"  # for a job's processes: the names that `--secret` has selected, with commas between them
 LOGIN_PREFIX = "ORCH_LOGIN_"  # of a variable that holds the USER:PASSWORD of a URL on the command line
@@ -149,7 +146,7 @@ def redact(text: str) -> str:
     return current().redact(text)
 
 
-def with_public_names(values: Mapping[str, T]) -> Mapping[str, T]:
+def with_public_names[T](values: Mapping[str, T]) -> Mapping[str, T]:
     """Return the logged `values` without secrets in their names. Each name is searched only once."""
     if values.keys() <= _public_names:
         return values

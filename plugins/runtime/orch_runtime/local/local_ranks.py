@@ -25,7 +25,7 @@ import time
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import tenacity
 
@@ -44,9 +44,6 @@ CONTROL = 1
 
 _CREDENTIALS = struct.Struct("iII")  # the kernel's struct ucred: process, user and group
 _GREETING = struct.Struct("<II")  # the caller's rank, and which of its channels this is
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 class LocalRanks:
@@ -78,7 +75,7 @@ class LocalRanks:
             poll.register(channel, select.POLLIN)
         self._posting = threading.Lock()
 
-    def decided(self, place: str, act: Callable[[], T]) -> T:
+    def decided[T](self, place: str, act: Callable[[], T]) -> T:
         """Call `act` only in the process of rank 0, and return its result in all of the worker's processes."""
         if self.rank:
             return self._receive(0, place)  # type: ignore[no-any-return]
@@ -87,14 +84,14 @@ class LocalRanks:
             self._send(place, value)
         return value
 
-    def gather(self, place: str, value: T) -> list[T]:
+    def gather[T](self, place: str, value: T) -> list[T]:
         """Exchange `value` among this worker's processes, and return the list of all values, ordered by local rank.
 
         Every process of the worker must call this.
         """
         return self.combined(place, value, list)
 
-    def combined(self, place: str, value: T, combine: Callable[[list[T]], R]) -> R:
+    def combined[T, R](self, place: str, value: T, combine: Callable[[list[T]], R]) -> R:
         """Combine one `value` from each of this worker's processes, and return the same result in all of them.
 
         The function `combine` runs only on local rank 0. It gets the list of values, ordered by local rank.
@@ -176,7 +173,7 @@ class LocalRanks:
                 if not self.rank and not self._polls[at].poll(REMIND_AFTER_MS):
                     channel.send_bytes(pickle.dumps((place,)))
                 peer_place, *values = pickle.loads(channel.recv_bytes())
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 raise self.await_kill(place) from None
             if peer_place != place:
                 raise LoopError(

@@ -10,10 +10,9 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 # A regular expression for each name, with the table of a folder's contents, or None for a file.
-Names: TypeAlias = Mapping[str, "Names | None"]
+type Names = Mapping[str, Names | None]
 
 
 def _files(*patterns: str) -> Names:

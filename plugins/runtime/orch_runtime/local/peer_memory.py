@@ -47,7 +47,7 @@ class Window:
     word: int
 
     @classmethod
-    def open(cls) -> "Window":
+    def open(cls) -> Window:
         """Let sibling processes read this process's memory, and return a `Window` with which they can test that.
 
         All descendants of this process's parent get the permission.
@@ -58,7 +58,7 @@ class Window:
         return cls(os.getpid(), seal.address, seal.word)
 
 
-_lasting: "list[Seal]" = []
+_lasting: list[Seal] = []
 
 
 class Seal:

@@ -25,7 +25,7 @@ def state(pid: int) -> str:
     """Return a process's state letter, such as "T" (stopped) or "Z" (zombie), or "" if the process does not exist."""
     try:
         return fields(Path(f"/proc/{pid}/stat").read_bytes())[STATE].decode()
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
 
 
@@ -36,7 +36,7 @@ def is_ending(pid: int) -> bool:
     """
     try:
         return bool(int(fields(Path(f"/proc/{pid}/stat").read_bytes())[FLAGS]) & EXITING)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return True
 
 

@@ -54,7 +54,7 @@ def last(record: int) -> tuple[Call, str]:
     try:
         step, ordinal, *rest = json.loads(os.pread(record, 100, 0))  # earlier releases wrote fewer values
         return (int(rest[1]) if rest[1:] else 0, int(step), int(ordinal)), "".join(rest[:1])
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return NEVER, ""
 
 

@@ -16,7 +16,7 @@ import zlib
 from struct import Struct
 from typing import NamedTuple
 
-from opentelemetry._logs import LogRecord
+from opentelemetry.logs import LogRecord
 from opentelemetry.util.types import Attributes
 
 from orch_core import telemetry

@@ -8,7 +8,7 @@ state and holds values that are only displayed, so the coordinators do not repli
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Recovery, Training
 from orch_core.contracts.code_update import Hold
@@ -274,7 +274,7 @@ class AgentStatus:
     round_trip_s: float = 0.0  # to the leader; 0: the leader is nearby
 
 
-Status: TypeAlias = WorkerStatus | AgentStatus
+type Status = WorkerStatus | AgentStatus
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ class Metric:
     highest: bool  # a high value is good
 
     @classmethod
-    def of(cls, text: str) -> "Metric":
+    def of(cls, text: str) -> Metric:
         """Parse ``max:NAME``, ``min:NAME``, or a bare name that implies the direction, such as ``val_loss``.
 
         Raises ValueError, with a hint to append to an error message, if the direction is unclear.

@@ -27,7 +27,7 @@ from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import grpc
 import grpc.aio
@@ -57,7 +57,7 @@ LATE_S = 0.05  # a timer that is later than this shows that this process lacks C
 LATE_LIMIT_S = 10.0  # the most by which a lack of CPU time can extend the silence timeout
 STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
 
-Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
+type Whereabouts = str | Callable[[], Sequence[str]]
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ import json
 import socket
 import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -34,7 +34,7 @@ class Connection:
         self._file = sock.makefile("rwb")
 
     @classmethod
-    def dial(cls, address: str, token: str) -> "Connection":
+    def dial(cls, address: str, token: str) -> Connection:
         """Connect to ``host:port``, which must prove that it has the job's `token`, even on loopback."""
 
         async def connect() -> socket.socket:
@@ -93,7 +93,8 @@ class RemoteStore(ReadOnlyStore):
         return self._ask("get", key, start, stop)
 
     def list(self, prefix: str) -> Iterator[str]:
-        return iter(json.loads(self._ask("list", prefix)))
+        keys: Sequence[str] = json.loads(self._ask("list", prefix))
+        return iter(keys)
 
     def finish(self, error: str = "") -> None:
         """Tell the other host that this client has finished reading its store. Raises OSError.

@@ -380,7 +380,7 @@ def _end_now(codes: list[int]) -> None:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
     os._exit(codes[0] if codes else 1)
 

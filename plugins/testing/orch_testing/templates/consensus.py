@@ -223,7 +223,7 @@ class Replica(Consensus):
         role = "leader" if leader == self._me else "follower"
         return ConsensusStatus(self._me, role, Term(record.term), leader, self._is_connected, record.document_index)
 
-    async def commit(self, leadership: "Lease", document: bytes) -> None:
+    async def commit(self, leadership: Lease, document: bytes) -> None:
         """Write `document` in the term of `leadership`, or end that leadership and raise LeadershipLost."""
         if leadership is self._leadership:
             with contextlib.suppress(OSError):  # the write may have happened, which the next leader will find out
@@ -232,7 +232,7 @@ class Replica(Consensus):
         self.resign(leadership)
         raise LeadershipLost(f"term {leadership.term} has ended")
 
-    def resign(self, leadership: "Lease") -> None:
+    def resign(self, leadership: Lease) -> None:
         """End `leadership`, and give the other replicas time to take over."""
         if leadership is self._leadership:
             self._may_lead_at = time.monotonic() + self._lease_s

@@ -25,6 +25,8 @@ Install orch's all-reduce plugin too, whose routes a strategy uses unless it has
 PLUGIN = '''\
 """The plugin's hooks. The command line imports this module too, so torch is imported only to create a strategy."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -41,7 +43,7 @@ def orch_add_options() -> Sequence[Option]:
 
 
 @hookimpl
-def orch_make_sync(options: Mapping[str, OptionValue]) -> "GradientSync":
+def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync:
     from orch_sync_NAME.strategy import CLASS
 
     return CLASS(ratio=float(options["ratio"]))
@@ -100,5 +102,5 @@ TEMPLATE = Template(
     modules={"strategy.py": STRATEGY, "plugin.py": PLUGIN},
     commands=("orch plugins check sync:NAME", "orch run --sync NAME train.py"),
     test=TEST,
-    dependencies=("orch-core>=0.2.0,<0.3", "torch>=2.4"),
+    dependencies=("orch-core>=0.2.0,<0.3", "torch>=2.9"),
 )

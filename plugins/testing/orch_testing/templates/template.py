@@ -14,7 +14,7 @@ name = "orch-{kind}-NAME"
 version = "0.1.0"
 description = "{description}"
 readme = "README.md"
-requires-python = ">=3.11"
+requires-python = ">=3.14"
 dependencies = {dependencies}
 
 [project.entry-points."orch.{kind}"]

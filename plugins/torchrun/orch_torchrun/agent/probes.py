@@ -76,5 +76,5 @@ async def _answers(address: str) -> bool:
                 return bool(await asyncio.get_running_loop().sock_recv(connection, 1))
     except ConnectionRefusedError:
         raise
-    except (OSError, ConfigurationError):
+    except OSError, ConfigurationError:
         return False

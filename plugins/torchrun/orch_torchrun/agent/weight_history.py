@@ -16,7 +16,7 @@ class _Record:
     generation: int
     initial: float
     first: int  # the step count of `values[0]`
-    values: "array[float]"
+    values: array[float]
 
 
 class WeightHistory:

@@ -18,7 +18,7 @@ import secrets
 import time
 from pathlib import Path
 
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import exists, write_atomically
 from orch_torchrun import heartbeats
 from orch_torchrun.process.save_folder import SaveFolder, age_of
 
@@ -69,7 +69,7 @@ class Claims:
 
     def _settle_base(self) -> None:
         names = [record.name for record in self._folder.records()[0]]
-        first = min((number for number in self.own if (self._starts / str(number) / BASE).exists()), default=self.start)
+        first = min((number for number in self.own if exists(self._starts / str(number) / BASE)), default=self.start)
         if first == self.start:
             write_atomically(self._starts / str(first) / BASE, "".join(names[-1:]).encode())
         self._base = age_of((self._starts / str(first) / BASE).read_text())

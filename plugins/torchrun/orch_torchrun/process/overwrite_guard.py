@@ -76,7 +76,7 @@ class OverwriteGuard:
     def _is_earlier_result(self, path: str) -> bool:
         try:
             found = os.lstat(path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         has_data = stat.S_ISREG(found.st_mode) and found.st_size > 0
         return has_data and self._votes.job.started_at <= found.st_mtime < self._began_at

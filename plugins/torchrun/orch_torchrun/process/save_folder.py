@@ -25,7 +25,7 @@ from typing import Literal
 
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.filesystem import flush_folder, write_atomically
+from orch_core.filesystem import exists, flush_folder, write_atomically
 
 OWNER = "orch-owner"
 DELETING = "orch-deleting"
@@ -70,7 +70,7 @@ class SaveFolder:
         usable = []
         damaged = []
         for name in self.names():
-            if (self.path / name / RECORD).exists() and self._has_mark(name, OWNER):
+            if exists(self.path / name / RECORD) and self._has_mark(name, OWNER):
                 if (record := self._read(name)) is not None and record.files.items() <= self.sizes(name).items():
                     usable.append(record)
                 else:
@@ -82,7 +82,7 @@ class SaveFolder:
         for other in self.names():
             if age_of(other) > age_of(name) and self._has_mark(other, OWNER):
                 raise OSError(f"another job has started to save in {self.path}: give each job its own folder")
-            if not (self.path / other / RECORD).exists() or self._has_mark(other, DELETING):
+            if not exists(self.path / other / RECORD) or self._has_mark(other, DELETING):
                 self.delete(other)
         (self.path / name).mkdir()
         write_atomically(self.path / name / OWNER, name.encode())
@@ -120,7 +120,7 @@ class SaveFolder:
         with contextlib.suppress(OSError):
             if self._has_mark(name, OWNER):
                 (root / OWNER).rename(root / DELETING)
-            if self._has_mark(name, DELETING) and not (root / RECORD).exists():
+            if self._has_mark(name, DELETING) and not exists(root / RECORD):
                 shutil.rmtree(root)
             elif self._has_mark(name, DELETING) and (record := self._read(name)) is not None:
                 for file in (*(record.files.keys() & self.sizes(name).keys()), NEXT, DELETING, RECORD):
@@ -131,7 +131,7 @@ class SaveFolder:
     def _has_mark(self, name: str, mark: str) -> bool:
         try:
             return (self.path / name / mark).read_bytes() == name.encode()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def _read(self, name: str) -> Record | None:

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from orch_core import telemetry
 from orch_core.contracts import codec
@@ -25,13 +25,11 @@ from orch_torchrun.process.tracker_errors import TrackerErrors
 from orch_torchrun.reports import SaveReport, SaveVote
 from orch_torchrun.settings import settings_of
 
-Value = TypeVar("Value")
-
 MIN_INTERVAL_S = 60.0  # the minimum time between two saves
 POLL_S = 0.01
 SAVE_TIME_SHARE = 0.02  # the share of the time that saves may take while nothing has crashed
 
-current: "SaveVotes | None" = None  # for the script's own calls, in a rank without `--autosave`
+current: SaveVotes | None = None  # for the script's own calls, in a rank without `--autosave`
 
 
 def interval_s(took_s: float, crashes: int, age_s: float) -> float:
@@ -190,7 +188,7 @@ class SaveVotes:
         dist.all_reduce(tensor, getattr(dist.ReduceOp, operation))
         return tensor.tolist()
 
-    def gather(self, value: Value) -> list[Value]:
+    def gather[Value](self, value: Value) -> list[Value]:
         """Return the values of all ranks."""
         import torch.distributed as dist
 

@@ -33,7 +33,7 @@ FIRST_PASSES = 3  # in the first of them, DistributedDataParallel waits for the 
 FRAMES_SEARCHED = 12
 
 
-def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> "StepHooks | None":
+def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> StepHooks | None:
     """Report this process's steps in the agent's shared memory, and return the hooks, or None without such memory.
 
     `checks` are called before the first step.
@@ -57,7 +57,7 @@ def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> "StepHook
 class StepHooks:
     """The hooks that write to the step counters, and to the journal from which the agent exports telemetry."""
 
-    def __init__(self, shared: "memoryview[Any]", journal: Journal | None, order: RankOrder) -> None:
+    def __init__(self, shared: memoryview[Any], journal: Journal | None, order: RankOrder) -> None:
         self._shared = shared
         self._journal = journal
         self._order = order

@@ -51,7 +51,7 @@ def spring_trap(event, arguments):
         raise OSError(errno.ENOSPC, "No space left on device")
     try:
         name, rank, count, part = Path("trap").read_text().split()
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return
     if rank == RANK and part in str(arguments[0]):
         accesses.append(event)

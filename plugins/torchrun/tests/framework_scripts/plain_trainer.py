@@ -209,7 +209,7 @@ def train(trainer):
     own = get_last_checkpoint("output") if "resumes" in FEATURES and os.path.isdir("output") else None
     try:
         trainer.train(resume_from_checkpoint=own or "fallback" in FEATURES)
-    except (ValueError, FileNotFoundError):  # only rank 0 creates the folder
+    except ValueError, FileNotFoundError:  # only rank 0 creates the folder
         if "fallback" not in FEATURES:
             raise
         trainer.train()

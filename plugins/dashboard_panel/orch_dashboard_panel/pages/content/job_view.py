@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from orch_core.curves.reader import Curve
 from orch_dashboard_panel.job_client import FINAL
@@ -15,7 +15,6 @@ from orch_dashboard_panel.status_types import PageStatus, Progress
 Request = tuple[Any, ...]  # see `page_data`
 Zoom = tuple[float, float] | None  # two Unix times
 Json = Mapping[str, Any]
-F = TypeVar("F", bound=Callable[..., Any])
 
 FRESH_S = 5.0
 NO_HISTORY: Final[Json] = {"counts": {}, "time": {}, "runs": [], "checkpoints": [], "incidents": []}
@@ -183,7 +182,7 @@ class JobView:
         return result
 
 
-def shared(function: F) -> F:
+def shared[F: Callable[..., Any]](function: F) -> F:
     """Decorate a function of a `JobView` so that all cards and viewers share its cached result.
 
     The function's other arguments must be hashable.

@@ -59,7 +59,7 @@ def _time_left(job: JobView) -> str:
 def _loss(job: JobView) -> Html:
     try:
         values = curves.training_losses(job)
-    except (Loading, Missing):  # the other figures do not wait for a long job's curves
+    except Loading, Missing:  # the other figures do not wait for a long job's curves
         return figure("loss", DASH, "not read yet")
     if values is None:
         return figure("loss", DASH, "none recorded")

@@ -41,7 +41,7 @@ class Bars:
     is_time: bool = True
 
     @classmethod
-    def of(cls, rows: Sequence[str], start: float, end: float, bars: Sequence[Any], **options: Any) -> "Bars":
+    def of(cls, rows: Sequence[str], start: float, end: float, bars: Sequence[Any], **options: Any) -> Bars:
         """Build a chart from one or more bars, each given as (row name, left, right, color, label)."""
         names, left, right, colors, labels = zip(*bars, strict=True)
         row = np.array([*map({name: i for i, name in enumerate(rows)}.get, names)])

@@ -42,7 +42,7 @@ class Address:
     zoom_ms: tuple[float, float] | None = None
 
     @classmethod
-    def parse(cls, choice: str) -> "Address":
+    def parse(cls, choice: str) -> Address:
         key, chosen, first, last, *_ = *choice.split("/"), "", "", ""
         if not re.match(KEY_PATTERN, key):
             return cls("")

@@ -8,7 +8,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, ParamSpec
+from typing import Any
 
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, View
@@ -25,7 +25,6 @@ HOOKS_S = 5.0  # how long it waits for plugin hooks
 METRICS_LIMIT = 64  # maximum number of logged names that are exported to telemetry
 WAITING_LIMIT = 10_000  # maximum number of queued tasks; beyond it the thread must be hung, and tasks are dropped
 
-P = ParamSpec("P")
 Task = Callable[[], object]
 
 logger = logging.getLogger(__name__)
@@ -159,7 +158,7 @@ class BackgroundExecutor:
     def start(self) -> None:
         self._thread.start()
 
-    def do(self, task: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
+    def do[**P](self, task: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
         """Queue a task without blocking. If the queue is full, drop the task and log a warning."""
         try:
             self._waiting.put_nowait(lambda: task(*args, **kwargs))

@@ -266,7 +266,7 @@ def _newest(path: Path) -> float:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
         events = (json.loads(line) for line in lines if '"at"' in line)
         return max((float(event["at"]) for event in events if event.get("number", 0) is not None), default=-math.inf)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return -math.inf
 
 

@@ -115,7 +115,7 @@ class ForkClient:
 
     def fork(
         self, worker: str, program: Sequence[str], environment: Mapping[str, str], output: int, on_forked: OnForked
-    ) -> "PendingFork | None":
+    ) -> PendingFork | None:
         """Ask the fork server, a process that has already imported torch, to fork a new worker.
 
         Return the pending request, or None if it could not be sent. A pending request soon calls `on_forked` once, with

@@ -250,7 +250,7 @@ class LogPump:
         if self._wake_write >= 0:
             try:
                 os.write(self._wake_write, b"x")
-            except (BlockingIOError, BrokenPipeError):
+            except BlockingIOError, BrokenPipeError:
                 pass  # the thread is already awake, or has exited
 
     def _run(self) -> None:

@@ -90,7 +90,7 @@ def _belongs(pid: int, folder: str, worker: str) -> bool:
             environ = file.read().split(b"\0")
         with open(f"/proc/{pid}/stat", "rb") as file:
             state = file.read().rpartition(b")")[2].split()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     wanted = {f"{MARKER}={folder}", *([f"{WORKER_MARKER}={worker}"] if worker else [])}
     return state not in b"ZX" and {os.fsencode(text) for text in wanted} <= set(environ)

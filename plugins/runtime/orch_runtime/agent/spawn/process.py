@@ -43,7 +43,7 @@ class Child:
     def alive(self) -> bool:
         return self.exit_code is None
 
-    def watch(self, done: Callable[["Child"], None], *, kills_group: bool = True) -> None:
+    def watch(self, done: Callable[[Child], None], *, kills_group: bool = True) -> None:
         """Watch for the exit of the child process. The event loop then reaps it, and calls `done` once.
 
         If `kills_group` is true, the other processes in the child's process group are killed when the child exits.

@@ -6,7 +6,7 @@ from dataclasses import replace
 from datetime import datetime
 from math import prod
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -40,7 +40,6 @@ from orch_runtime.protocol.checkpoint.manifest_types import Manifest
 from orch_runtime.protocol.checkpoint.records import Entry, Trust
 
 Exporter = Callable[[CheckpointStore, Manifest, Path, Callable[[int], None]], Mapping[str, str] | None]
-Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 EXPLANATIONS = {
     Trust.COMPARED: "all workers had the same state",
@@ -53,7 +52,7 @@ ENDINGS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt"}
 name_argument = click.argument("name", required=False)
 
 
-def store_options(subcommand: Callback) -> Callback:
+def store_options[Callback: Callable[..., Any]](subcommand: Callback) -> Callback:
     """Add the `--job` and `--checkpoint` options, which select the checkpoint store, to a click command."""
     return click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the newest.")(
         location_option(subcommand)

@@ -9,6 +9,8 @@ code 130. A process supervisor sees that code as a failure and restarts the coor
 from its Raft log.
 """
 
+from __future__ import annotations
+
 import asyncio
 import contextlib
 import logging
@@ -216,7 +218,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     return exit_code(summary.status, summary.failure)
 
 
-def _viewer(job: JobFile, root: Path, first: "Viewer") -> "Viewer":
+def _viewer(job: JobFile, root: Path, first: Viewer) -> Viewer:
     """Return a callback that takes the coordinators' replicated state and tells the user what has changed.
 
     The callback begins by calling `first`. For a single-machine job, it also watches for `orch worker` commands
@@ -232,14 +234,14 @@ def _viewer(job: JobFile, root: Path, first: "Viewer") -> "Viewer":
         addresses = ",".join(replica.address for replica in job.coordinators)
         viewers.append(CoordinatorMessages(f"run `orch agent --join {addresses}`", _show).look)
 
-    def look(state: "ClusterState | None") -> None:
+    def look(state: ClusterState | None) -> None:
         for viewer in viewers:
             viewer(state)
 
     return look
 
 
-def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:
+def _ended(cluster_state: ClusterState, folder: Path, *, before: float) -> str:
     """Return a message that describes how the job ended.
 
     `before` is the Unix time at which this coordinator started. If the job had already ended by then, the message also

@@ -9,6 +9,8 @@ Two options move the agent to a background process. `--on` runs the job on other
 (:mod:`orch_runtime.cluster.submit.local_daemon`).
 """
 
+from __future__ import annotations
+
 import os
 import time
 from dataclasses import replace
@@ -148,7 +150,7 @@ def _check_location(options: RunOptions) -> list[str]:
     return []
 
 
-def _claim(options: RunOptions) -> "JobFolder":
+def _claim(options: RunOptions) -> JobFolder:
     from orch_core.contracts.ids import JobName
     from orch_runtime.agent import folder
 

@@ -76,7 +76,7 @@ def _device(name: str, report: Report | None, timeout_s: float) -> Finding:
     return Finding(f"device {name}", ", ".join(about), facts=report)
 
 
-def _probe(modules: Sequence[str], timeout_s: float, errors: IO[bytes]) -> Generator[Report, None, None]:
+def _probe(modules: Sequence[str], timeout_s: float, errors: IO[bytes]) -> Generator[Report]:
     """Test this host's devices in a subprocess, and yield each JSON report that it prints.
 
     The subprocess runs :mod:`orch_runtime.worker.devices.device_probe`. It is killed if a report takes too long.

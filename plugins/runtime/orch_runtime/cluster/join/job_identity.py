@@ -42,7 +42,7 @@ class JobIdentity:
     scheduler_job: str = ""  # see `ClusterSpec.scheduler_job`
 
     @staticmethod
-    def of(endpoint: str, environment: Mapping[str, str]) -> "JobIdentity":
+    def of(endpoint: str, environment: Mapping[str, str]) -> JobIdentity:
         """Return the identity of the job to join, from its endpoint and the scheduler's job ID in `environment`."""
         found = (f"{name}={environment[name]}" for name in SCHEDULER_VARIABLES if environment.get(name))
         return JobIdentity(endpoint, next(found, ""))

@@ -40,7 +40,7 @@ class SharedFolder:
         self._dead_since = ((-1, 0), 0.0)  # the revision and the submitting host's pid, since all hosts are dead
 
     @staticmethod
-    def find(token: str) -> "SharedFolder | None":
+    def find(token: str) -> SharedFolder | None:
         """Return access to the job's folder on the host that submitted the job, if a shared file system allows it.
 
         The folder's path comes from an environment variable that is set when this agent is launched. Return None if the

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -31,8 +31,6 @@ from orch_runtime.protocol.agent.quorum_recovery import own_coordinator
 
 LOOK_S = 0.5
 
-T = TypeVar("T")
-
 
 class EarlierAgent:
     """The state left on this host by a previous agent: its folder, the job description and a saved cluster state."""
@@ -45,7 +43,7 @@ class EarlierAgent:
         self._replica: Replica | None = None
 
     @staticmethod
-    def find(name: str, is_wanted: Callable[[JobFile], bool]) -> "EarlierAgent | None":
+    def find(name: str, is_wanted: Callable[[JobFile], bool]) -> EarlierAgent | None:
         """Find the files that an exited agent called `name` has left on this host, and return its state, or None.
 
         The callback `is_wanted` receives a job's description, and returns whether that is the job to look for.
@@ -113,7 +111,7 @@ class EarlierAgent:
                 self.coordinators = Coordinators(claimed, ids, spawner, coordinator_program, variables, lambda: None)
             yield
 
-    async def during(self, search: Coroutine[Any, Any, T]) -> T:
+    async def during[T](self, search: Coroutine[Any, Any, T]) -> T:
         """Await the coroutine `search`, which looks for the leader, and return its result.
 
         If that takes more than `LOOK_S` seconds, restart this host's coordinator, which may be needed for a quorum.

@@ -52,7 +52,7 @@ class RemoteLogs:
         self._last_lines: dict[str, str] = {}
         try:
             saved = codec.decode(_Positions, (folder / POSITIONS).read_bytes())
-        except (OSError, MalformedMessage):
+        except OSError, MalformedMessage:
             saved = _Positions()
         self._read = dict(saved.read)
         # Without positions all output is read again, so the logs that exist start afresh.

@@ -75,7 +75,7 @@ class ResultReceiver:
                 self._start(own_host or own_address(*split(peers[0])), own_port)
             except port_range.PortsExhausted:
                 raise
-            except (OSError, ConfigurationError):
+            except OSError, ConfigurationError:
                 continue
             return
         logger.warning("event=results-not-awaited address=%s", address)
@@ -85,7 +85,7 @@ class ResultReceiver:
         if self.address and not self.is_busy:
             try:
                 links.listen(split(self.address)[0]).close()
-            except (OSError, ConfigurationError):
+            except OSError, ConfigurationError:
                 with suppress(port_range.PortsExhausted):  # the next call tries again
                     self.listen(self.address, peers)
 

@@ -270,5 +270,5 @@ def _own_host(launcher: Launcher) -> str:
     neighbour = launcher.neighbour()
     try:
         return own_address(neighbour, ANY_PORT) if neighbour else socket.gethostname()
-    except (OSError, ConfigurationError):  # the backend's name for that host may not resolve here
+    except OSError, ConfigurationError:  # the backend's name for that host may not resolve here
         return socket.gethostname()

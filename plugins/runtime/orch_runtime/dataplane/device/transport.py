@@ -72,7 +72,7 @@ class Transport:
         device: torch.device,
         options: TransportOptions,
         addresses: Sequence[str] = (),
-        before: "Transport | None" = None,
+        before: Transport | None = None,
     ) -> None:
         self.group = group
         self.options = options

@@ -41,7 +41,7 @@ class Running(NamedTuple):
 
 
 _numbers = itertools.count()
-_running: dict["WaitThread", Running] = {}
+_running: dict[WaitThread, Running] = {}
 
 
 def running() -> Running | None:

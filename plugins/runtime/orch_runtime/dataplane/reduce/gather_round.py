@@ -41,7 +41,7 @@ class Gather:
     row: tuple[int, ...] | None  # the shape without its first dimension; None: a single number
 
     @classmethod
-    def of(cls, value: Tensor) -> "Gather":
+    def of(cls, value: Tensor) -> Gather:
         return cls(value.dtype, tuple(value.shape[1:]) if value.dim() else None)
 
     @property

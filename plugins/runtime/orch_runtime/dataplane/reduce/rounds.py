@@ -10,7 +10,7 @@ import functools
 import zlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -36,7 +36,6 @@ _ADDED_IN = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
 _SUMMED = (torch.float32, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 ShardAssignment = Sequence[Collection[Shard]]  # the shards of each member
-Asked = TypeVar("Asked")  # the kind of operation
 
 
 @dataclass(frozen=True)
@@ -148,7 +147,7 @@ def _held(
 
 
 @dataclass(slots=True)
-class Call(Generic[Asked]):
+class Call[Asked]:
     """This member's input to one collective operation on a gradient bucket: what to compute, and the local tensors."""
 
     strategy: str
@@ -159,14 +158,14 @@ class Call(Generic[Asked]):
     weights: ShardWeights | None = None  # given if single shards and the result are 16-bit: see `widening.py`
     spare: Tensor | None = None  # memory that may take the result, and that begins with one of the partial sums
 
-    def dtype_of(self: "Call[Operation]", subtree: Subtree) -> torch.dtype:
+    def dtype_of(self: Call[Operation], subtree: Subtree) -> torch.dtype:
         """Return the dtype for sending the sum over the range of shards `subtree`.
 
         A single shard's 16-bit gradient is sent as it is, but a sum of several may need float32.
         """
         return self.operation.added_in if self.weights is None or is_single(subtree) else WIDE
 
-    def conclude(self: "Call[Operation]", total: Tensor, shards: int, out: Tensor) -> None:
+    def conclude(self: Call[Operation], total: Tensor, shards: int, out: Tensor) -> None:
         """Write the all-reduce's result to `out`, given the sum over all shards in `total`.
 
         For a mean, `total` is divided by the number of `shards`. For a sum, it is copied.

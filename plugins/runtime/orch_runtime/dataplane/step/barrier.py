@@ -89,7 +89,7 @@ def pack(part: BarrierPart) -> bytes:
     """Serialize a member's end-of-step report as MessagePack, or as JSON if MessagePack cannot hold it."""
     try:
         return msgspec.msgpack.encode((f"{part.presence:x}", msgspec.structs.replace(part, presence=0)))
-    except (UnicodeEncodeError, OverflowError):  # such as a file name that is not UTF-8
+    except UnicodeEncodeError, OverflowError:  # such as a file name that is not UTF-8
         return json.dumps(encode(part)).encode()
 
 

@@ -59,7 +59,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import SupportsFloat, TypeAlias
+from typing import SupportsFloat
 
 import torch
 from msgspec import structs
@@ -90,7 +90,7 @@ from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
 from orch_runtime.protocol.sharding.summation_tree import maximal
 
 #: Takes a step and the functions that run its rounds and its barrier, and returns the barrier's parts.
-Lockstep: TypeAlias = Callable[
+type Lockstep = Callable[
     [Step, Callable[[], BarrierPart], Callable[[BarrierPart], tuple[BarrierPart, ...]]], tuple[BarrierPart, ...]
 ]
 

@@ -205,7 +205,7 @@ class Decision:
         }
 
     @classmethod
-    def decode(cls, blob: Blob) -> "Decision":
+    def decode(cls, blob: Blob) -> Decision:
         """Parse the members' end-of-step reports from `blob`. Raises MalformedMessage.
 
         `blob` may come from :meth:`Decision.encode` or :meth:`Results.encode`. Any tensors in it are ignored.
@@ -240,9 +240,7 @@ class Results(Decision):
         return results
 
     @classmethod
-    def of(
-        cls, decision: Decision, gradients: tuple[Tensor, ...], rounds: Mapping[tuple[int, int], Result]
-    ) -> "Results":
+    def of(cls, decision: Decision, gradients: tuple[Tensor, ...], rounds: Mapping[tuple[int, int], Result]) -> Results:
         return cls(decision.step, decision.shards, decision.parts, decision.ended_in, gradients, rounds)
 
     def encode(self) -> Blob:
@@ -260,7 +258,7 @@ class Results(Decision):
         return Blob(self._header() | {"rounds": rounds}, tensors)
 
     @classmethod
-    def decode(cls, blob: Blob) -> "Results":
+    def decode(cls, blob: Blob) -> Results:
         """Parse a step's results that :meth:`encode` has serialized. Raises MalformedMessage.
 
         The field `gradients` is not serialized, so it is empty in the returned object.

@@ -115,7 +115,7 @@ class BucketRounds:
 
     # Rounds
 
-    def begin(self, context: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
+    def begin(self, context: RoundContext, ended: Callable[[BucketRounds], object]) -> None:
         """Start this bucket's first collective operation in the current view. Raises StrategyError.
 
         `ended(self)` is called each time one of the bucket's operations finishes. That may happen immediately, or later

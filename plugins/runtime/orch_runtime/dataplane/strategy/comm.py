@@ -3,7 +3,7 @@
 import hashlib
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -15,7 +15,7 @@ from orch_runtime.dataplane.reduce.gather_round import Gather
 from orch_runtime.dataplane.reduce.rounds import Operation
 
 Scope = Literal["shard", "job"]
-Result: TypeAlias = Tensor | tuple[Tensor, ...]  # of a round: a sum, or what was gathered
+type Result = Tensor | tuple[Tensor, ...]  # of a round: a sum, or what was gathered
 
 
 class Request:
@@ -26,7 +26,7 @@ class Request:
         self.given = given
         self.value = given.detach()
 
-    def __await__(self) -> Generator["Request", Any, Any]:
+    def __await__(self) -> Generator[Request, Any, Any]:
         return (yield self)
 
 

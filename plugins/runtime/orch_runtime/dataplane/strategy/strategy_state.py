@@ -129,7 +129,7 @@ class StrategyState:
                 lost.add(key.name)
         return sorted(lost)
 
-    def rearranged(self, old: Sequence[BucketLayout], new: Sequence[BucketLayout]) -> "StrategyState":
+    def rearranged(self, old: Sequence[BucketLayout], new: Sequence[BucketLayout]) -> StrategyState:
         """Return a copy of the sync strategy's state, converted from the `old` gradient buckets to the `new` ones.
 
         Do not modify the copy, because it shares data with the original.

@@ -36,7 +36,7 @@ FEWEST_BUCKETS = 8
 SMALLEST_BYTES = 4 << 20  # unless that makes them smaller than this
 NARROW = (torch.bfloat16, torch.float16)
 CPU = torch.device("cpu")
-COUNTS_USERS = hasattr(torch._C, "_storage_Use_Count")  # the build of PyTorch 2.4 for CPUs does not
+COUNTS_USERS = hasattr(torch._C, "_storage_Use_Count")  # a private function, which some builds lack
 _KIND = attrgetter("dtype", "device")
 _METADATA = attrgetter("layout", "requires_grad", "dtype", "device")
 _SHAPE = attrgetter("shape")
@@ -182,7 +182,7 @@ class BucketLayout:
         return True
 
     @functools.cached_property
-    def _uniform(self) -> "_UniformSlots | None":
+    def _uniform(self) -> _UniformSlots | None:
         slots = self.slots
         dtype = self.narrow or self.dtype
         if any(slot.dtype != dtype or slot.offset * dtype.itemsize % ALIGNED for slot in slots):
@@ -217,7 +217,7 @@ class Layout:
     is_whole: bool = False
 
     @classmethod
-    def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> "Layout":
+    def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> Layout:
         """Divide named parameters into gradient buckets. A parameter larger than `bucket_bytes` gets its own bucket.
 
         Set `aligned` only if the gradients are simply averaged, so that no sync strategy sees the buckets. It has three
@@ -229,7 +229,7 @@ class Layout:
         devices = {parameter.device for _, parameter in named}
         return cls(spans, bucket_bytes, aligned, devices.pop() if len(devices) == 1 else CPU).covering(-1)
 
-    def covering(self, mask: int, first_index: int = 0) -> "Layout":
+    def covering(self, mask: int, first_index: int = 0) -> Layout:
         """Return a new division into buckets that contains only the parameters selected by the bit mask `mask`.
 
         The buckets are numbered from `first_index`.
@@ -259,14 +259,14 @@ class Layout:
         buckets = tuple(self._bucket(index, slots) for index, slots in enumerate(closed, first_index))
         return replace(self, covered=sum(1 << span.position for span in spans), buckets=buckets)
 
-    def whole(self) -> "Layout":
+    def whole(self) -> Layout:
         """Return a layout that merges all gradient buckets into one, for strategies that need all gradients at once.
 
         Layouts derived from it with :meth:`covering` also have a single bucket.
         """
         return replace(self, aligned=False, is_whole=True).covering(self.covered)
 
-    def with_dtypes_of(self, parameters: Sequence[Tensor]) -> "Layout":
+    def with_dtypes_of(self, parameters: Sequence[Tensor]) -> Layout:
         """Return this layout for the present dtypes of `parameters`, which the script may have cast."""
         spans = (
             replace(span, dtype=parameter.dtype) for span, parameter in zip(self.parameters, parameters, strict=True)

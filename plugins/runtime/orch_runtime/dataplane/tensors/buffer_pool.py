@@ -111,7 +111,7 @@ def _bytes(shape: int | Sequence[int], dtype: torch.dtype) -> int:
     return (shape if isinstance(shape, int) else math.prod(shape)) * dtype.itemsize
 
 
-def _shaped(memory: "np.ndarray[Any, np.dtype[np.uint8]]", shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
+def _shaped(memory: np.ndarray[Any, np.dtype[np.uint8]], shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
     flat = torch.from_numpy(memory)[: _bytes(shape, dtype)].view(dtype)
     return flat if isinstance(shape, int) else flat.view(shape)
 

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
-from typing import Any, TypeAlias, overload
+from typing import Any, overload
 
 import numpy as np
 import torch
@@ -29,9 +29,9 @@ _DTYPE = operator.attrgetter("dtype")
 _VERSION = operator.attrgetter("_version")
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
-Flags: TypeAlias = "np.ndarray[Any, np.dtype[np.bool_]]"  # one for each buffer
-Positions: TypeAlias = tuple[int, ...]
-Replace: TypeAlias = Callable[[int, Tensor], None]  # gives the buffer at a position a value of another shape
+type Flags = np.ndarray[Any, np.dtype[np.bool_]]  # one for each buffer
+type Positions = tuple[int, ...]
+type Replace = Callable[[int, Tensor], None]  # gives the buffer at a position a value of another shape
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -39,8 +39,8 @@ class _Pack:
     """Several small model buffers of one dtype and device, which are copied and exchanged as one flat tensor."""
 
     positions: Positions
-    indices: "np.ndarray[Any, Any]"  # the same, for numpy
-    starts: "np.ndarray[Any, Any]"  # of each buffer in the flat tensor
+    indices: np.ndarray[Any, Any]  # the same, for numpy
+    starts: np.ndarray[Any, Any]  # of each buffer in the flat tensor
     likes: tuple[Tensor, ...]  # tensors without memory, in the buffers' shapes
     dtype: torch.dtype
     device: torch.device
@@ -177,9 +177,9 @@ class BufferValues(Sequence[Tensor]):
         self,
         buffers: Sequence[Tensor],
         groups: tuple[Positions, ...] = (),
-        before: "BufferValues | None" = None,
+        before: BufferValues | None = None,
         *,
-        earlier: "BufferValues | None" = None,
+        earlier: BufferValues | None = None,
     ) -> None:
         self._groups = groups
         self._count = len(buffers)
@@ -219,7 +219,7 @@ class BufferValues(Sequence[Tensor]):
                 self._tensors.update(zip(pack.positions, views, strict=True))
         return self._tensors[index]
 
-    def after(self, buffers: Sequence[Tensor]) -> "BufferValues":
+    def after(self, buffers: Sequence[Tensor]) -> BufferValues:
         """Take a new snapshot of `buffers` that records which of them have changed since this snapshot."""
         return BufferValues(buffers, self._groups, self)
 
@@ -301,7 +301,7 @@ class BufferValues(Sequence[Tensor]):
         pairs = zip(self._plan.packs, self._bytes, strict=True)
         return {pack.positions: torch.frombuffer(raw, dtype=pack.dtype) for pack, raw in pairs}
 
-    def _compare(self, before: "BufferValues", buffers: Sequence[Tensor]) -> Flags:
+    def _compare(self, before: BufferValues, buffers: Sequence[Tensor]) -> Flags:
         if before._plan is not self._plan:  # the script has replaced a buffer with one of another kind
             return np.array([not same_bits(old.cpu(), now.cpu()) for old, now in zip(before, buffers, strict=True)])
         changed = np.zeros(len(buffers), bool)

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 untracked = torch._C._AutoDispatchBelowADInplaceOrView
-_MARKS_SEVERAL = torch.__version__ >= "2.6"  # 2.4 takes only one tensor in a call
 
 
 def concatenated(tensors: Sequence[Any]) -> Tensor | None:
@@ -24,7 +23,7 @@ def concatenated(tensors: Sequence[Any]) -> Tensor | None:
             return (
                 torch._utils._flatten_dense_tensors(tensors) if len(tensors) > 1 else None
             )  # it would not copy a single one
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         return None
 
 
@@ -36,8 +35,7 @@ def split(flat: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
 
 def mark_changed(tensors: Sequence[Tensor]) -> None:
     """Advance the version counters of tensors that were written without torch, as an in-place operation would."""
-    for target in [tensors] if _MARKS_SEVERAL else tensors:
-        torch.autograd.graph.increment_version(target)
+    torch.autograd.graph.increment_version(tensors)
 
 
 def flattened(tensors: Sequence[Tensor], indices: Sequence[int]) -> list[Tensor]:

@@ -48,7 +48,7 @@ class BufferLayout:
     groups: tuple[BufferGroup, ...] = ()
 
     @classmethod
-    def of(cls, buffers: Iterable[tuple[str, Tensor]]) -> "BufferLayout":
+    def of(cls, buffers: Iterable[tuple[str, Tensor]]) -> BufferLayout:
         named = list(buffers)
         positions: dict[tuple[torch.dtype, bool, bool], list[int]] = {}
         for position, (name, buffer) in enumerate(named):

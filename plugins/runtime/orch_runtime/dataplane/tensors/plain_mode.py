@@ -6,15 +6,11 @@ compute on the CPU: sums would be rounded, and new tensors would be on the wrong
 
 import functools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 import torch
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def in_plain_mode(function: Callable[P, T]) -> Callable[P, T]:
+def in_plain_mode[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function to run without gradients, without CPU autocast, and with the CPU as the default device."""
 
     @functools.wraps(function)

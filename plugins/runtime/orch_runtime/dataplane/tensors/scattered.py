@@ -3,7 +3,6 @@
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import TypeAlias
 
 import torch
 from torch import Tensor
@@ -21,7 +20,7 @@ class Scattered:
         self._pieces = list(pieces)
         self._ends = list(accumulate(piece.numel() for piece in pieces))
 
-    def add_(self, right: "Scattered") -> "Scattered":
+    def add_(self, right: Scattered) -> Scattered:
         """Add `right`, which must have the same layout, to this value in place, and return this value."""
         torch._foreach_add_(self._pieces, right._pieces)
         return self
@@ -41,7 +40,7 @@ class Scattered:
         return views
 
 
-Value: TypeAlias = Tensor | Scattered
+type Value = Tensor | Scattered
 
 
 def whole(value: Value) -> Tensor:

@@ -24,7 +24,7 @@ import select
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 
@@ -63,7 +63,7 @@ OFFERED = (
 OFFERED_FROM = 64 * 1024  # bytes
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
 
-End: TypeAlias = Sender | Receiver | CallbackQueue
+type End = Sender | Receiver | CallbackQueue
 
 
 class LinkLost(ViewBroken):
@@ -83,12 +83,12 @@ class Blob:
     tensors: Sequence[Tensor] = ()
 
     @classmethod
-    def joined(cls, blobs: "Sequence[Blob]") -> "Blob":
+    def joined(cls, blobs: Sequence[Blob]) -> Blob:
         """Combine several blobs into one, which :meth:`split` takes apart again."""
         headers = [[blob.header, len(blob.tensors)] for blob in blobs]
         return cls(headers, [tensor for blob in blobs for tensor in blob.tensors])
 
-    def split(self) -> "list[Blob]":
+    def split(self) -> list[Blob]:
         """Return the blobs that :meth:`joined` combined into this one."""
         tensors = iter(self.tensors)
         return [Blob(header, [next(tensors) for _ in range(count)]) for header, count in self.header]

@@ -12,7 +12,6 @@ import functools
 import os
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import torch
 
@@ -20,8 +19,6 @@ from orch_core import cgroups
 
 SPIN_NS = 2_000_000
 MOST_SKIPPED = 64  # waits
-
-T = TypeVar("T")
 
 
 class Spinning:
@@ -32,7 +29,7 @@ class Spinning:
         self._penalty = 0  # how many waits skip spinning after the next timeout
         self._skipped = 0
 
-    def until(self, look: Callable[[], Sequence[T]]) -> Sequence[T]:
+    def until[T](self, look: Callable[[], Sequence[T]]) -> Sequence[T]:
         """Call `look` repeatedly for up to `SPIN_NS` nanoseconds, and return its first non-empty result.
 
         Return an empty sequence on a timeout, or at once while backing off after earlier timeouts. The caller must then

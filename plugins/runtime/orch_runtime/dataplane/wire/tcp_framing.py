@@ -82,7 +82,7 @@ class Header(NamedTuple):
     mark: int = 0  # a checksum of the sender's position in the script
 
     @property
-    def key(self) -> "Key":
+    def key(self) -> Key:
         return Key(self.kind, self.step, self.bucket, self.round, self.part)
 
     def pack(self, flags: int = 0) -> bytes:
@@ -91,7 +91,7 @@ class Header(NamedTuple):
         return _HEADER.pack(MAGIC, VERSION, self.kind | self.flags | flags, self.behind, *fields)
 
     @staticmethod
-    def unpack(data: bytes | bytearray) -> "Header":
+    def unpack(data: bytes | bytearray) -> Header:
         magic, version, kind, behind, step, bucket, round_, part, signature, mark, length = _HEADER.unpack(data)
         if magic != MAGIC or version != VERSION:
             raise MalformedMessage(f"a data frame starts with {bytes(data[:4]).hex()}, which is not version {VERSION}")
@@ -131,7 +131,7 @@ class UnexpectedFrame(MalformedMessage):
 
 
 # Yields the buffers that are to be filled next; ends when the frame is complete.
-Fill = Generator[Sequence[memoryview], None, None]
+Fill = Generator[Sequence[memoryview]]
 
 
 def bytes_of(tensor: Tensor) -> memoryview:
@@ -141,7 +141,7 @@ def bytes_of(tensor: Tensor) -> memoryview:
     if tensor.dtype in (torch.float32, torch.uint8) and not tensor.requires_grad and tensor.is_contiguous():
         return tensor.numpy().data.cast("B")  # as in every round
     flat = tensor if tensor.ndim == 1 and not tensor.requires_grad else tensor.detach().reshape(-1)
-    return memoryview(flat.view(torch.uint8).numpy())  # type: ignore[arg-type]  # numpy's stubs want Python 3.12
+    return memoryview(flat.view(torch.uint8).numpy())
 
 
 def is_silent(error: OSError | EOFError) -> bool:

@@ -1,5 +1,7 @@
 """The construction of a job's settings from its option values, including checks that span several options."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from orch_runtime.frontend.resume.find_checkpoints import Resumed
 
 
-def build(values: OptionValues, split: Split, resumed: "Resumed | None") -> RunOptions:
+def build(values: OptionValues, split: Split, resumed: Resumed | None) -> RunOptions:
     """Build a job's `RunOptions` from the final value of each option.
 
     This also checks that the options are compatible with each other and with the installed plugins.
@@ -106,7 +108,7 @@ def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | JobSpec | None") -> JobSpec:
+def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: Resumed | JobSpec | None) -> JobSpec:
     """Return the job's settings `spec`, adjusted for the option `--per-worker-batches`.
 
     With this option, each shard is a whole batch of the script, like the batch of one process under torchrun. Changing

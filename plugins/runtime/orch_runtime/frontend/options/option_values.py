@@ -22,11 +22,11 @@ class OptionValues:
     unset: frozenset[str]
 
     @classmethod
-    def of(cls, ctx: click.Context) -> "OptionValues":
+    def of(cls, ctx: click.Context) -> OptionValues:
         """Return the values that click has read from the command line and the environment."""
         return cls(dict(ctx.params), frozenset(key for key in ctx.params if run_checks.is_default(ctx, key)))
 
-    def updated(self, options: Options) -> "OptionValues":
+    def updated(self, options: Options) -> OptionValues:
         """Parse the strings in `options`, and return a copy of this mapping that is updated with the results.
 
         Raises click.UsageError if a value is invalid.

@@ -1,5 +1,7 @@
 """The search for the job that the options of `orch run` ask to resume."""
 
+from __future__ import annotations
+
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -36,7 +38,7 @@ def is_on_other_hosts(given: OptionValues) -> bool:
     return bool(given.by_key.get("on") and (given["resume"] or given["auto_resume"]))
 
 
-def find(given: OptionValues, script: str, args: tuple[str, ...]) -> "Resumed | None":
+def find(given: OptionValues, script: str, args: tuple[str, ...]) -> Resumed | None:
     """Find the job and checkpoints that an option such as `--resume` selects, or return None for a new job.
 
     A location given with `--checkpoint` is searched too.
@@ -67,7 +69,7 @@ def find(given: OptionValues, script: str, args: tuple[str, ...]) -> "Resumed | 
         return None
 
 
-def _search(given: OptionValues, way: str, script: str, args: tuple[str, ...]) -> "Resumed | None":
+def _search(given: OptionValues, way: str, script: str, args: tuple[str, ...]) -> Resumed | None:
     location = checkpoint_location(given["checkpoint"])
     job = given["job"]
     if given["checkpoint"] == "off":

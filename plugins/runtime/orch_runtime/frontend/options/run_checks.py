@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import shutil
+import stat
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import PathFinder
@@ -184,11 +185,11 @@ def script_to_run(script: str | None, *, module: bool, python_path: str = "") ->
         return script
     path = Path(script)
     try:
-        if path.is_dir():
+        if stat.S_ISDIR(path.stat().st_mode):
             refuse(f"the script {script!r} is a folder; name a file, or a package with -m")
-        if not path.exists():
-            near = _near_file(path)
-            refuse(f"there is no script {script!r}" + (f"; did you mean {near!r}?" if near else ""))
+    except FileNotFoundError, NotADirectoryError:
+        near = _near_file(path)
+        refuse(f"there is no script {script!r}" + (f"; did you mean {near!r}?" if near else ""))
     except OSError as error:
         refuse(f"the script {script!r} cannot be read: {error.strerror}")
     if not os.access(path, os.R_OK):

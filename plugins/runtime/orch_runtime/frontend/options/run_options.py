@@ -1,5 +1,7 @@
 """The validated options with which `orch run`, or a similar command such as `orch torchrun`, starts a job."""
 
+from __future__ import annotations
+
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -32,7 +34,7 @@ class RunOptions(DashboardOptions):
     coordinators: int = COORDINATORS
     job: str | None = None  # None generates a name
     summary: Path | None = None  # absolute
-    resumed: "Resumed | None" = None  # the job to resume, if any
+    resumed: Resumed | None = None  # the job to resume, if any
     auto_resume: bool = False  # start a new job if there is nothing to resume
     on: On | None = None  # where the workers run; None means on this host
     pins_code: bool = True  # false if workers start another program than orch's Python, which cannot load stored code
@@ -55,7 +57,7 @@ class RunOptions(DashboardOptions):
         """Return the `JobSpec` that these options give a job with this name."""
         return replace(self.asked, name=JobName(name))
 
-    def with_dashboard(self, given: Mapping[str, Any]) -> "RunOptions":
+    def with_dashboard(self, given: Mapping[str, Any]) -> RunOptions:
         """Return a copy with the `--dashboard*` flags from click's parameters applied.
 
         Raises a usage error if a flag such as `--dashboard-port` is given without `--dashboard`.

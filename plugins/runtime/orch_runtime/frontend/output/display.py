@@ -620,7 +620,7 @@ class _Stream:
             if stream is not None:
                 stream.flush()
                 self._fd = stream.fileno()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         self._dead = self._fd < 0  # the stream is closed, or has no descriptor, as in a notebook
         self.is_terminal = not self._dead and os.isatty(self._fd) and os.environ.get("TERM", "dumb") != "dumb"

@@ -315,7 +315,7 @@ def _saved(path: Path, described: JobFile, summary: Mapping[str, Any], *, how: s
             return None
         name = resumed.names[-1]
         caveat = checkpoint_choice.frozen_loss(stored.store, stored.runs.entries[name])
-    except (OrchError, OSError):
+    except OrchError, OSError:
         return reported  # the plugin, the disk or the bucket is unavailable
     if good and stored.runs.entries[name].spoilt:
         return None

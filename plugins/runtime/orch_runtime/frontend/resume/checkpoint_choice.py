@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from math import isfinite
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -19,8 +19,6 @@ RUN = re.compile(r"[0-9a-f]{11}(-|$)")
 NONE_YET = "there is no complete checkpoint yet; --job NAME shows another job's"
 VERIFIED_BYTES = 256 << 20  # a listing reads the checkpoint that a job would resume from, unless it is larger
 CHOICES = 3  # how often a command may choose a checkpoint that a running job then deletes
-
-Result = TypeVar("Result")
 
 
 def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict[str, Any]]:
@@ -74,7 +72,7 @@ def frozen_loss(store: CheckpointStore, entry: Entry) -> str:
     return why and f"only a script that loads the same frozen weights can resume from {entry.name}, because {why}"
 
 
-def read_chosen(
+def read_chosen[Result](
     store: CheckpointStore, wanted: str | None, read: Callable[[Entry], Result], complain: Callable[[str], None]
 ) -> tuple[Entry, Result]:
     """Call `read` with the checkpoint that :func:`choose` selects, and return the checkpoint and the result.

@@ -20,7 +20,7 @@ def refuse_shared_store(path: Path, spec: JobSpec) -> None:
         if not spec.shares_place or original.samefile(path):
             return
         original_store = folder.read_description(original).spec.checkpoint
-    except (ConfigurationError, OSError):  # the project has moved, or this host has never run the job
+    except ConfigurationError, OSError:  # the project has moved, or this host has never run the job
         return
     if original_store.rstrip("/") == spec.checkpoint.rstrip("/"):
         job = shlex.quote(path.name)

@@ -18,6 +18,7 @@ from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import UNHEARD, JobFile, JobSpec
+from orch_core.filesystem import exists
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS, run_folders
 from orch_runtime.checkpoints import local_copies, manifests, runs
@@ -261,7 +262,7 @@ def locations(path: Path) -> Iterator[JobSpec]:
             specs.append(folder.read_description(run_folder).spec)
     name = folder.job_of(path)  # the description of a copied folder names the original
     found = [spec.checkpoint for spec in specs if spec.checkpoint]
-    if (path.parent / name / folder.CHECKPOINTS).exists():
+    if exists(path.parent / name / folder.CHECKPOINTS):
         found.append(folder.CHECKPOINTS)
     for location in dict.fromkeys(found):
         yield JobSpec(name, checkpoint=location)

@@ -46,7 +46,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
@@ -181,7 +180,7 @@ class Kill:
     pid: int
 
 
-Action: TypeAlias = Start | Signal | Kill
+type Action = Start | Signal | Kill
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,7 +120,7 @@ class Run:
         """
         return run_of(name) == self.id or is_continued(name, self.start.origins)
 
-    def replaces(self, other: "Run") -> bool:
+    def replaces(self, other: Run) -> bool:
         """Return whether this run takes the place of the run `other` as the one to continue.
 
         Resuming twice from the same earlier run creates two branches of history. The branch that started later wins.
@@ -310,7 +310,7 @@ class Runs:
             start.recipe for start in (run.start, *written, *(record for record in self.starts if record.run == run.id))
         ]
 
-    def of(self, recipe: Recipe, *, strictly: bool) -> "Runs":
+    def of(self, recipe: Recipe, *, strictly: bool) -> Runs:
         """Return only the runs whose script and arguments match `recipe`. Several scripts may share one store.
 
         If no run matches and `strictly` is false, the arguments are ignored. If still no run matches, all are returned.

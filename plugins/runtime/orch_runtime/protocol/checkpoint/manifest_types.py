@@ -125,7 +125,7 @@ class TensorFileRow(FileRow, total=False):
     start: int  # only of a section, which is never stored: its offset in the file
     crc32_before: int  # the file's checksum up to `start`
     #: Only of a block's base, and never stored: the sections with the indices and the values of the changed rows.
-    changes: Sequence["TensorFileRow"]
+    changes: Sequence[TensorFileRow]
     # The remaining keys are for sharded checkpoints.
     offsets: Mapping[str, Sequence[int]]  # of each local shard in its whole tensor
     header_bytes: int  # of the safetensors header

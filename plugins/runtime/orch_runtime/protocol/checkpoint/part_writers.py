@@ -50,7 +50,7 @@ class Writers:
         """Whether this member writes a part of the checkpoint, instead of only standing by."""
         return self.index < self.count
 
-    def limited(self) -> "Writers":
+    def limited(self) -> Writers:
         """Return a copy in which at most PARTS_LIMIT members share the writing of the checkpoint.
 
         Use this only if every member holds the whole state. The writers are picked at even intervals from the list of

@@ -32,7 +32,7 @@ class Recipe:
     code: str = ""  # of all pinned files
     options: str = ""  # of `result_options`; releases up to 0.1.1 lack it
 
-    def is_same(self, other: "Recipe") -> bool:
+    def is_same(self, other: Recipe) -> bool:
         """Return whether two runs are known to have the same code, arguments, seed and options.
 
         Earlier orch releases did not record the options. For their runs, only the script, arguments and seed are

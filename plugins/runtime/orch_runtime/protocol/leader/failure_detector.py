@@ -33,7 +33,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property
 from operator import attrgetter
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
@@ -57,12 +57,11 @@ TICK_S = 0.001  # a deadline is checked this long after it expires
 
 _POSITION = attrgetter("applied", "entered", "computing", "in_collective", "doing")
 
-BrokenLinks: TypeAlias = Mapping[WorkerId, Set[WorkerId]]  # each link is listed at both of its ends
-S = TypeVar("S", bound=WorkerStatus | AgentStatus)
+type BrokenLinks = Mapping[WorkerId, Set[WorkerId]]  # each link is listed at both of its ends
 
 
 @dataclass(frozen=True, slots=True)
-class Heard(Generic[S]):
+class Heard[S: WorkerStatus | AgentStatus]:
     """The newest status message of a worker or agent, with the times at which it arrived and its fields changed."""
 
     status: S
@@ -80,7 +79,7 @@ class Heard(Generic[S]):
     busy_at: Mapping[WorkerId, float] = field(default_factory=dict)  # when an agent last reported each worker as busy
 
 
-def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
+def hear[S: WorkerStatus | AgentStatus](previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     """Return the leader's record of a process, updated with a status message, or None if that message is outdated."""
     broken = status.broken if isinstance(status, WorkerStatus) else None
     phase = status.phase if isinstance(status, WorkerStatus) else None
@@ -140,7 +139,7 @@ def _busy_at(
     return {r.worker: now if r.is_busy else before[r.worker] for r in running if r.is_busy or r.worker in before}
 
 
-def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
+def _progress[S: WorkerStatus | AgentStatus](previous: Heard[S], status: S, now: float) -> tuple[float, float]:
     old: WorkerStatus | AgentStatus = previous.status
     if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
         return previous.moved_at, 0.0

@@ -51,7 +51,7 @@ class _Holders:
     present: frozenset[WorkerId]  # they hold the training state, and have not begun to leave
 
     @classmethod
-    def of(cls, cluster_state: ClusterState, observed: Observed) -> "_Holders":
+    def of(cls, cluster_state: ClusterState, observed: Observed) -> _Holders:
         stand_in = cluster_state.stand_in_slot
         servers = tuple(slot for slot in cluster_state.wanted_slots if is_server(slot) and slot != stand_in)
         slots = servers or cluster_state.worker_slots

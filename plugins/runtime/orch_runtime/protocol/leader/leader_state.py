@@ -25,7 +25,6 @@ majority has connected, whichever is earlier.
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
@@ -56,8 +55,8 @@ REPORTING_PROCESSES_LIMIT = (
     4 * WORKERS_LIMIT
 )  # processes: each worker may have its own agent, and a predecessor that still reports
 
-Clock: TypeAlias = Callable[[], float]
-Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextClusterState]
+type Clock = Callable[[], float]
+type Decide = Callable[[ClusterState, Observed, float, float], NextClusterState]
 
 
 class LeaderClock:

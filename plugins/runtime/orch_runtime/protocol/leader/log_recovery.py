@@ -33,7 +33,7 @@ If no reachable client has ever seen a view, the loss of the log cannot be detec
 import zlib
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.event_kinds import EventKind
@@ -128,7 +128,7 @@ class Memory:
         return None
 
 
-Mark: TypeAlias = tuple[tuple[str, int], ...]  # a lineage whose last entry has the state's own revision
+type Mark = tuple[tuple[str, int], ...]  # a lineage whose last entry has the state's own revision
 
 
 class Versioned(Protocol):

@@ -152,8 +152,8 @@ class _Node:
 
     sums: Sums
     member: int = -1  # only for a single member
-    parts: "tuple[_Node, ...]" = ()
-    adders: "tuple[_Node, ...]" = ()
+    parts: tuple[_Node, ...] = ()
+    adders: tuple[_Node, ...] = ()
     level: int = -1  # 0 for a group of members, and otherwise one more than its highest part
 
 

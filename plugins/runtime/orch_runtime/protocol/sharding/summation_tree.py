@@ -9,9 +9,7 @@ same property for hashes.)
 
 import functools
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import NamedTuple, TypeVar
-
-V = TypeVar("V")
+from typing import NamedTuple
 
 
 class Subtree(NamedTuple):
@@ -89,7 +87,7 @@ def joined(held: Collection[Subtree], leaves: int) -> tuple[tuple[Addition, ...]
     return tuple(additions), tuple(remaining)
 
 
-def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
+def combine[V](values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) -> V | None:
     """Return the sum of `values`, added in a fixed order so that every member gets the same bits.
 
     `values` maps ranges of shards to their sums, and `leaves` is the total number of shards. Shards without a value are
@@ -98,7 +96,7 @@ def combine(values: Mapping[Subtree, V], leaves: int, add: Callable[[V, V], V]) 
     return _total(root(leaves), values, add)
 
 
-def _total(subtree: Subtree, values: Mapping[Subtree, V], add: Callable[[V, V], V]) -> V | None:
+def _total[V](subtree: Subtree, values: Mapping[Subtree, V], add: Callable[[V, V], V]) -> V | None:
     if subtree in values:
         return values[subtree]
     if subtree.hi - subtree.lo == 1:

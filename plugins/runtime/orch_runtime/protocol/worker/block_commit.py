@@ -24,18 +24,15 @@ which also serves to commit the update:
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
-from typing import Generic, TypeVar
 
 from orch_core.contracts.ids import Shard
-
-M = TypeVar("M")
 
 # Members need only the newest undo record. The others are for joiners, whose scripts run some steps later.
 UNDO_RECORDS = 1024
 UNDO_BYTES = 64 << 20
 
 
-class BlockVersions(Generic[M]):
+class BlockVersions[M]:
     """A record of which versions a member can serve of its blocks of weights, such as rows of an embedding table.
 
     Each update creates a new version. Recent versions stay readable, because the data to undo updates is kept.
@@ -84,7 +81,7 @@ class BlockVersions(Generic[M]):
         return [record for record, _ in islice(self._undo, self.version - version)]
 
 
-class BlockStep(Generic[M]):
+class BlockStep[M]:
     """One member's gradients in one step for weights that are split among members, such as an embedding table."""
 
     def __init__(self) -> None:

@@ -32,7 +32,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId, slot_and_incarnation, worker_order
@@ -42,8 +42,8 @@ KEPT_BYTES = 1 << 30  # unsent results may always take this much, whatever the l
 TRIES = 2  # the first joiner may have been frozen, or slow because a process's first steps take longer
 RETURNS = 2 * TRIES  # reconnections to the same member; more than TRIES, because not every failure is a drop
 
-Attempt: TypeAlias = tuple[WorkerId, int]  # a joiner, and the number of its connection
-Payload: TypeAlias = Any  # opaque here
+type Attempt = tuple[WorkerId, int]  # a joiner, and the number of its connection
+type Payload = Any  # opaque here
 
 
 class Need(Enum):

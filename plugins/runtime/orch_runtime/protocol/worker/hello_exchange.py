@@ -52,7 +52,7 @@ class Hello:
     builds: bool = False  # it has no state yet, and may take its script's own as the initial one
 
     @classmethod
-    def of(cls, sender: WorkerId, position: Position, store: int = 1, ports: tuple[int, ...] = ()) -> "Hello":
+    def of(cls, sender: WorkerId, position: Position, store: int = 1, ports: tuple[int, ...] = ()) -> Hello:
         count = len(position.shard_state)
         if position.shard_state != _first(count):
             return cls(sender, position, store, ports=ports)

@@ -24,7 +24,6 @@ coordinators by hand, this limit applies only after training has finished (see :
 """
 
 from dataclasses import dataclass, field, replace
-from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished
 from orch_core.contracts.ids import MAIN, Step, ViewNumber, WorkerId, slot_and_incarnation
@@ -94,7 +93,7 @@ class GiveUp:
     """An instruction to exit, because the worker has waited too long for a leader. The exit code is EVICTED."""
 
 
-Action: TypeAlias = SendVote | Stop | Complete | Drifted | Save | GiveUp
+type Action = SendVote | Stop | Complete | Drifted | Save | GiveUp
 
 
 @dataclass(slots=True)

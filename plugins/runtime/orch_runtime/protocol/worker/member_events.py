@@ -1,7 +1,6 @@
 """The inputs (events) and outputs (effects) of the state machine that takes a worker from view to view."""
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
@@ -167,7 +166,7 @@ class Tick:
     """The event that the member's `deadline` has passed."""
 
 
-Event: TypeAlias = (
+type Event = (
     ClusterStateSeen
     | ViewSeen
     | FormedSeen
@@ -263,4 +262,4 @@ class Exit:
     reason: str
 
 
-Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | Knock | OpenGroup | SendStatus | Rest | Exit
+type Effect = CloseGroup | Greet | Relay | Dial | Knock | OpenGroup | SendStatus | Rest | Exit

@@ -12,7 +12,6 @@ the worker or the simulator, moves the tensors and uses :class:`OptimizerOwnersh
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TypeAlias
 
 from orch_core.contracts.ids import Step
 from orch_runtime.protocol.sharding.optimizer_holders import Holdings, pack, unpack, value_senders, without_surplus
@@ -20,7 +19,7 @@ from orch_runtime.protocol.sharding.unit_writers import share_of
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.protocol.worker.view_plan import Plan
 
-Routes: TypeAlias = dict[int, list[int]]  # by member: parameters
+type Routes = dict[int, list[int]]  # by member: parameters
 
 
 class OptimizerOwnership:

@@ -37,7 +37,7 @@ class Instructions:
     busy: tuple[WorkerId, ...] = ()  # see `busy_members`
 
     @classmethod
-    def of(cls, cluster_state: ClusterState) -> "Instructions":
+    def of(cls, cluster_state: ClusterState) -> Instructions:
         recutting = cluster_state.recutting
         return cls(
             stop=bool(cluster_state.stop),

@@ -4,13 +4,13 @@ The notation State(s) means the training state at the start of step s.
 """
 
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.protocol.sharding.shard_assignment import Move, ShardAssignment
 from orch_runtime.protocol.worker.view_plan import Plan
 
-Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
+type Payload = Any  # opaque here: the driver's links, states and results
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,8 +212,8 @@ class End:
     """
 
 
-Received: TypeAlias = ReceiveState | LoadCatchUpState | Restore  # tasks that load a state
-Task: TypeAlias = (
+type Received = ReceiveState | LoadCatchUpState | Restore  # tasks that load a state
+type Task = (
     EnterView
     | SendState
     | Received

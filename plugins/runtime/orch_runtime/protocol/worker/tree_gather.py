@@ -12,11 +12,8 @@ So a member that has finished knows that every member has given its value, as if
 """
 
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 from orch_runtime.protocol.sharding.member_tree import MemberTree
-
-T = TypeVar("T")
 
 
 def above(tree: MemberTree, member: int) -> tuple[int, ...]:
@@ -28,7 +25,7 @@ def above(tree: MemberTree, member: int) -> tuple[int, ...]:
     return tree.other_roots(member) if parent is None else (parent,)
 
 
-class TreeGather(Generic[T]):
+class TreeGather[T]:
     """One member's state in an all-gather in which the members relay their values along a tree.
 
     After each :meth:`give` and :meth:`receive`, send the messages that :meth:`due` returns.

@@ -1,7 +1,8 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -39,7 +40,7 @@ class Update(_message.Message):
     lineage: _containers.RepeatedCompositeFieldContainer[Start]
     coordinators: _containers.RepeatedScalarFieldContainer[str]
     large: bool
-    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., coordinators: _Optional[_Iterable[str]] = ..., large: bool = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., document: _Optional[bytes] = ..., revision: _Optional[int] = ..., progress: _Optional[bytes] = ..., term: _Optional[int] = ..., redirect: _Optional[bool] = ..., leader: _Optional[str] = ..., lineage: _Optional[_Iterable[_Union[Start, _Mapping]]] = ..., coordinators: _Optional[_Iterable[str]] = ..., large: _Optional[bool] = ...) -> None: ...
 
 class Start(_message.Message):
     __slots__ = ("name", "revision")
@@ -85,7 +86,7 @@ class CommandReply(_message.Message):
     leader: str
     error: str
     revision: int
-    def __init__(self, version: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., redirect: _Optional[bool] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class FolderRequest(_message.Message):
     __slots__ = ("version", "code")

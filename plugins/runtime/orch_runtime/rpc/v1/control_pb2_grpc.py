@@ -5,7 +5,7 @@ import warnings
 
 from orch_runtime.rpc.v1 import control_pb2 as orch__runtime_dot_rpc_dot_v1_dot_control__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in orch_runtime/rpc/v1/control_pb2_grpc.py depends on'
+        + ' but the generated code in orch_runtime/rpc/v1/control_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CoordinatorStub(object):
+class CoordinatorStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -76,7 +76,7 @@ class CoordinatorStub(object):
                 _registered_method=True)
 
 
-class CoordinatorServicer(object):
+class CoordinatorServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Report(self, request_iterator, context):
@@ -187,7 +187,7 @@ def add_CoordinatorServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Coordinator(object):
+class Coordinator:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -103,7 +103,7 @@ class Part:
         """The keys of the tensors that hold this member's blocks of table rows, in their order in the file."""
         return [key for keys in (*self.blocks.values(), *self.changes.values()) for key in keys]
 
-    def with_units(self, units: Iterable[Blob]) -> "Part":
+    def with_units(self, units: Iterable[Blob]) -> Part:
         """Return this share of a checkpoint with `units`, pieces of state that only some members hold, added to it.
 
         Each unit is a block of a table's rows, or the optimizer state of one parameter.
@@ -121,7 +121,7 @@ class Part:
             tensors |= dict(zip(keys, unit.tensors, strict=True))
         return replace(self, tensors=tensors, apart=apart, blocks=blocks)
 
-    def with_increments(self, decide: Callable[[str, list[int]], Mapping[int, Increment]]) -> "Part":
+    def with_increments(self, decide: Callable[[str, list[int]], Mapping[int, Increment]]) -> Part:
         """Return this part with the `increments` that `decide` returns for each table's name and blocks."""
         by_table: dict[str, list[int]] = {name: [] for name in self.manifest.get("partitioned", ())}
         for name, block in self.blocks:
@@ -129,7 +129,7 @@ class Part:
         decided = ((name, decide(name, blocks)) for name, blocks in by_table.items())
         return replace(self, increments={(name, block): one for name, each in decided for block, one in each.items()})
 
-    def with_changes(self, increments: Mapping[Place, Increment]) -> "Part":
+    def with_changes(self, increments: Mapping[Place, Increment]) -> Part:
         """Return this part with only the changed rows of the blocks in `increments`, whose bases are in the store."""
         tensors = {**self.tensors}
         changes: dict[Place, Sequence[str]] = {}
@@ -145,7 +145,7 @@ class Part:
         blocks = {place: keys for place, keys in self.blocks.items() if place not in increments}
         return replace(self, tensors=tensors, blocks=blocks, increments={}, changes=changes)
 
-    def as_extra(self, number: int, units: Iterable[str]) -> "Part":
+    def as_extra(self, number: int, units: Iterable[str]) -> Part:
         """Return the contents of an extra checkpoint file, for state that a dead member should have written.
 
         `units` names the table blocks or optimizer states to include. `number` goes into the file's name.
@@ -158,7 +158,7 @@ class Part:
         prefixes = tuple(self.key(index, "extra-") for index in range(self.writers.count))
         return sorted(key for key in stored_keys if key.endswith(".json") and key.startswith(prefixes))
 
-    def copied(self, memory: Callable[[int], Tensor]) -> "Part":
+    def copied(self, memory: Callable[[int], Tensor]) -> Part:
         """Return this share of a checkpoint with its tensors copied, so that training can change the originals.
 
         The callback `memory` allocates a buffer of the given size. The frozen tensors listed in `self.live` are not

@@ -25,7 +25,7 @@ class LocalLayout:
     placements: Mapping[str, Any]  # PyTorch's description, for people who read the manifest
 
     @classmethod
-    def agreed(cls, ranks: LocalRanks, parameters: Mapping[str, Tensor]) -> "LocalLayout":
+    def agreed(cls, ranks: LocalRanks, parameters: Mapping[str, Tensor]) -> LocalLayout:
         """Gather the parameter regions of all local ranks, and return this process's layout. All ranks must call this.
 
         Raises ConfigurationError unless the local shards of each parameter add up to the whole.

@@ -36,7 +36,7 @@ class OtherPlaces:
     submit_host: SubmitHostStore | None = None
 
     @classmethod
-    def of(cls, spec: JobSpec, home: Path | None, address: str, token: str) -> "OtherPlaces":
+    def of(cls, spec: JobSpec, home: Path | None, address: str, token: str) -> OtherPlaces:
         """Return a job's fallback locations. `address` is where the submitting host serves checkpoints, or ""."""
         may_have_some = address and (spec.shares_place or hosts_vanish(spec))
         return cls(spec, home, SubmitHostStore(address, token) if may_have_some else None)

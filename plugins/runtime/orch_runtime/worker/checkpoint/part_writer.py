@@ -10,7 +10,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from tenacity import Retrying, retry_if_exception, stop_before_delay, wait_exponential
 
@@ -43,7 +42,6 @@ POLL_S = 0.1
 LIST_EVERY = 30  # polls. NFS remembers that a file is missing until its folder is listed
 POLLS_PER_S = 500  # the total polling rate of all members that wait for the final checkpoint to be completed
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -284,7 +282,7 @@ class PartWriter:
         if part.rank == 0:
             self._reporter.saved(name, part.save_request)
 
-    def _retry_if_full(self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
+    def _retry_if_full[T](self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
         """Call `act`. If the disk has filled up since the last check, make room and call it once more."""
         try:
             return act()

@@ -50,7 +50,7 @@ def _parts(value: Any) -> Any:
 def _of_tensor(tensor: torch.Tensor) -> bytes:
     try:
         return bytes(_few(tensor.numpy().ravel()).tobytes())
-    except (TypeError, RuntimeError):  # numpy lacks its dtype, its device or its layout
+    except TypeError, RuntimeError:  # numpy lacks its dtype, its device or its layout
         if tensor.layout != torch.strided:
             return b""
         return bytes(bytes_of(_few(tensor.detach().flatten()).contiguous().cpu()))

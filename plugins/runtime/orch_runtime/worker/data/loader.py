@@ -61,7 +61,7 @@ class Loader(ABC):
         """The number of samples that the script's current loop over batches reads in total, or 0 if unknown."""
 
     @abstractmethod
-    def begin(self, epoch: int, turn: int = 0, before: "Loader | None" = None) -> None:
+    def begin(self, epoch: int, turn: int = 0, before: Loader | None = None) -> None:
         """Prepare this loader for a new loop over the data set.
 
         The script may loop over its data several times in one epoch, and `turn` counts these loops from 0. `before` is
@@ -69,7 +69,7 @@ class Loader(ABC):
         """
 
     @abstractmethod
-    def reads_the_same_as(self, other: "Loader") -> bool:
+    def reads_the_same_as(self, other: Loader) -> bool:
         """Return whether the loader `other` appears to read the same samples as this one, without loading any."""
 
     @abstractmethod

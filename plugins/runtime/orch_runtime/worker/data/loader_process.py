@@ -170,7 +170,7 @@ class _Pickler(pickle.Pickler):
         is_permuted = not plain.is_contiguous() and torch.empty_like(plain).stride() == plain.stride()
         whole = plain.contiguous()
         raw = (torch.view_as_real(whole) if whole.is_complex() else whole).reshape(-1).view(torch.uint8)
-        buffer = pickle.PickleBuffer(raw.numpy())  # type: ignore[arg-type]
+        buffer = pickle.PickleBuffer(raw.numpy())
         return _tensor, (buffer, obj.dtype, tuple(obj.shape), plain.stride() if is_permuted else None)
 
 

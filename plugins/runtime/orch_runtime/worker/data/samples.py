@@ -5,7 +5,7 @@ This code runs either in the script's process or in a child process that prefetc
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.batched_reads import read_batch
@@ -17,7 +17,6 @@ FEW = 2  # samples in an iteration whose gradient is discarded: BatchNorm needs 
 NO_SHARD = Shard(-1)
 WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
-Item = TypeVar("Item")
 Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...]]  # see ShardSamples.key
 
 
@@ -39,7 +38,7 @@ class ShardSamples:
         """The samples of the shard that this process loads. A worker may divide a shard among several processes."""
         return self.pick(self.samples)
 
-    def pick(self, whole: Sequence[Item]) -> Sequence[Item]:
+    def pick[Item](self, whole: Sequence[Item]) -> Sequence[Item]:
         """Return the items of `whole` for the samples that this process computes.
 
         `whole` has one item per sample of the shard. A process may compute only some of them, for example if its worker
@@ -62,7 +61,7 @@ class Samples:
     num_workers: int
     begin_process: Callable[[int], None] | None = None
 
-    def same_as(self, other: "Samples") -> bool:
+    def same_as(self, other: Samples) -> bool:
         """Return whether `other` has the same data set, collate function and `num_workers` as this object.
 
         If so, the prefetching processes that were started for `other` can be reused.

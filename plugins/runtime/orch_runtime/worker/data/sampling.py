@@ -139,7 +139,7 @@ class Sampling:
             raise ConfigurationError("the loader was given a sampler and a batch_sampler: give only one of them")
 
     @property
-    def unbatched(self) -> "Sampling":
+    def unbatched(self) -> Sampling:
         """These settings, with torch's BatchSampler replaced by its inner sampler, batch size and `drop_last`.
 
         In that form a batch can start at any sample. Settings without a plain BatchSampler stay unchanged.
@@ -208,7 +208,7 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
     """Return the CRC-32 of a sequence of sample indices, continuing from the checksum `before`."""
     try:
         return zlib.crc32(np.asarray(samples, dtype=np.int64).tobytes(), before)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return zlib.crc32(repr(samples).encode(), before)
 
 
@@ -255,7 +255,7 @@ def _declared_length(sampler: Any) -> int:
         return len(sampler)
     except OverflowError:
         return sys.maxsize
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return 0
 
 

@@ -102,11 +102,11 @@ class Generators(NamedTuple):
     python: Any
 
     @classmethod
-    def now(cls) -> "Generators":
+    def now(cls) -> Generators:
         return cls(torch.default_generator.get_state(), np.random.get_state(), random.getstate())
 
     @classmethod
-    def seeded(cls, seed: int) -> "Generators":
+    def seeded(cls, seed: int) -> Generators:
         """Return the state that the generators would have after seeding, and leave them as they are."""
         with cls.now():
             seed_sample(seed % 2**64)
@@ -118,7 +118,7 @@ class Generators(NamedTuple):
     def __exit__(self, *_: object) -> None:
         self.put_back()
 
-    def moved(self, other: "Generators") -> set[str]:
+    def moved(self, other: Generators) -> set[str]:
         """Return the names of the generators whose state differs in `other`."""
         same_numpy = all(np.array_equal(left, right) for left, right in zip(self.numpy, other.numpy, strict=True))
         same = torch.equal(self.torch, other.torch), same_numpy, self.python == other.python

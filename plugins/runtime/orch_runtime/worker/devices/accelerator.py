@@ -3,7 +3,6 @@
 PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in each.
 """
 
-import inspect
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,11 +10,6 @@ import torch
 from torch import Tensor
 
 from orch_runtime.worker.internals import torch_private
-
-#: Whether `torch.accelerator` can report the kind. Before PyTorch 2.7 it raises if there is no accelerator.
-_HAS_ACCELERATOR_API = hasattr(torch, "accelerator") and bool(
-    inspect.signature(torch.accelerator.current_accelerator).parameters
-)
 
 
 def own(slot: int) -> torch.device:
@@ -150,8 +144,6 @@ def _precision() -> str:
 
 def kind() -> str | None:
     """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
-    if not _HAS_ACCELERATOR_API:
-        return "cuda" if torch.version.cuda or torch.version.hip else None
     device = torch.accelerator.current_accelerator()
     return None if device is None else device.type
 

@@ -21,7 +21,7 @@ from functools import cache
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -37,7 +37,7 @@ LARGE_BYTES = 64 << 20  # in larger storages a partial overwrite counts as a com
 MOST_ITEMS = 100  # items of a container that are searched for a tensor's name
 REPLACING = ("copy_", "zero_", "fill_")  # operations that overwrite without reading
 
-Observer: TypeAlias = Callable[[Any, Sequence[Any], Mapping[str, Any], Any], None]
+type Observer = Callable[[Any, Sequence[Any], Mapping[str, Any], Any], None]
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Note(NamedTuple):
     """
 
     storage: StorageWeakRef
-    tensor: "weakref.ref[Tensor]"  # one of the tensors that use the storage
+    tensor: weakref.ref[Tensor]  # one of the tensors that use the storage
     bits: int  # the sources of the contents: OWN and the bits of leftovers
 
 
@@ -163,7 +163,7 @@ class Provenance(TorchDispatchMode):
             self._observe(func, args, kwargs, result)
         return result
 
-    def _follow(self, operation: "_Operation", args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
+    def _follow(self, operation: _Operation, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
         written = [tensor for at in operation.written for tensor in tensors_in([_argument(at, args, kwargs)])]
         bits = OWN if operation.draws else 0
         for tensor in tensors_in((*args, *kwargs.values())):
@@ -267,7 +267,7 @@ def _address(tensor: Tensor) -> int:
     """Return the address of the tensor's storage, which all its views share, or 0 if it has no storage."""
     try:
         return tensor.untyped_storage().data_ptr()
-    except (NotImplementedError, RuntimeError):  # a sparse tensor, or a wrapper around others
+    except NotImplementedError, RuntimeError:  # a sparse tensor, or a wrapper around others
         return 0
 
 

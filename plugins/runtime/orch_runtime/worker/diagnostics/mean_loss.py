@@ -64,10 +64,10 @@ class _Note:
     is_picked: bool = False  # selected by a mask, so samples have different numbers of elements
     flaws: Mapping[Flaw, str] = field(default_factory=dict)  # each with its line in the script
 
-    def having(self, flaw: Flaw) -> "_Note":
+    def having(self, flaw: Flaw) -> _Note:
         return self if flaw in self.flaws else replace(self, flaws={**self.flaws, flaw: script_line()})
 
-    def divided(self) -> "_Note":
+    def divided(self) -> _Note:
         flaws = dict(self.flaws)
         flaws.pop(Flaw.SUMMED, None)
         return replace(self, is_divided=True, flaws=flaws)

@@ -22,7 +22,7 @@ from torch import nn
 from orch_core.contracts.errors import LoopError
 from orch_runtime.local.own_code import PACKAGES, is_orch_file
 from orch_runtime.worker.internals import frame_variables
-from orch_runtime.worker.internals.loop_body import _PARSING, Scope, _own, _pair, _path, _reading, _stored
+from orch_runtime.worker.internals.loop_body import Scope, _own, _pair, _path, _reading, _stored
 
 _COLLECTING = {"add", "append", "appendleft", "extend", "update", "add_", "add_batch"}
 _COMBINING = {"max", "min", "maximum", "minimum", "cat", "concat", "concatenate"}
@@ -223,7 +223,7 @@ class _Merging:
         for file in _script_files(self._frame):
             text = "".join(linecache.getlines(file))
             if ".sum(" in text or ".gather(" in text:
-                with suppress(SyntaxError, ValueError), _PARSING:
+                with suppress(SyntaxError, ValueError):
                     calls = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call) and _merges(node)]
                     positions = {(node.lineno, node.col_offset) for node in calls}
                     if positions - in_scope if file == self._frame.f_code.co_filename else positions:

@@ -24,7 +24,6 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from orch_runtime.local import local_ranks
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
@@ -32,8 +31,6 @@ from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.task_runner import POLL_S
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.local_rank_messages import Drained, Failing, Released
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +130,7 @@ class FailureSave:
                 return is_level()
         return True
 
-    def _receive(self, kind: type[T]) -> T:
+    def _receive[T](self, kind: type[T]) -> T:
         while not isinstance(message := self._bridge.failing_messages.get(), kind):
             pass  # the Failing of another rank that has raised, too
         return message

@@ -26,7 +26,7 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local import proc
-from orch_runtime.worker.internals.fork_as_sibling import can_clone, clone, refresh_native_id
+from orch_runtime.worker.internals.fork_as_sibling import can_clone, clone
 
 PLACEHOLDER = b"ORCH_WORKER=nursery"  # followed by padding, so that any worker's id fits
 UNFIT = 3  # exit code: workers cannot be forked here, and retrying does not help
@@ -167,11 +167,10 @@ def _initialize_worker(
 def renew() -> None:
     """Replace the state that a forked process must not share with its parent.
 
-    That state is the random seeds, Python's cached native thread id, and the authentication key of `multiprocessing`.
+    That state is the random seeds, and the authentication key of `multiprocessing`.
     """
     torch.default_generator.seed()  # Python reseeds its own generator after every fork
     np.random.seed()
-    refresh_native_id()
     multiprocessing.process.current_process().authkey = os.urandom(32)
 
 

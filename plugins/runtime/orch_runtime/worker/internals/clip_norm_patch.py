@@ -15,7 +15,7 @@ from torch.nn.utils import clip_grad
 from orch_runtime.patch_registry import Patch
 
 PATCH = Patch(
-    "torch.nn.utils.{clip_grad._get_total_norm,get_total_norm,clip_grad_norm_}",
+    "torch.nn.utils.{clip_grad._get_total_norm,get_total_norm}",
     reason="In a job with tables on parameter servers, warns if they are clipped by another norm than the 2-norm.",
 )
 
@@ -27,7 +27,7 @@ class Watcher(Protocol):
         """Take note that the script computes such a norm of `tensors`, which are gradients or their parameters."""
 
 
-_watchers: "weakref.WeakSet[Watcher]" = weakref.WeakSet()
+_watchers: weakref.WeakSet[Watcher] = weakref.WeakSet()
 
 
 def watch(watcher: Watcher) -> None:
@@ -38,28 +38,14 @@ def watch(watcher: Watcher) -> None:
 
 @functools.cache
 def _install() -> None:
-    if hasattr(clip_grad, "_get_total_norm"):  # this also covers a script that has imported clip_grad_norm_ by name
-        PATCH.wrap(clip_grad, "_get_total_norm", _total_norm)
-        PATCH.wrap(utils, "get_total_norm", _total_norm)
-    else:  # before PyTorch 2.6
-        PATCH.wrap(utils, "clip_grad_norm_", _clip)
+    PATCH.wrap(clip_grad, "_get_total_norm", _total_norm)  # this covers a script that has imported clip_grad_norm_
+    PATCH.wrap(utils, "get_total_norm", _total_norm)
 
 
 def _total_norm(
     original: Callable[..., Tensor], tensors: Iterable[Tensor], norm_type: float = 2.0, *args: Any, **kwargs: Any
 ) -> Tensor:
     return original(_reported(tensors, norm_type), norm_type, *args, **kwargs)
-
-
-def _clip(
-    original: Callable[..., Tensor],
-    parameters: Iterable[Tensor],
-    max_norm: float,
-    norm_type: float = 2.0,
-    *args: Any,
-    **kwargs: Any,
-) -> Tensor:
-    return original(_reported(parameters, norm_type), max_norm, norm_type, *args, **kwargs)
 
 
 def _reported(tensors: Iterable[Tensor], norm_type: float) -> Iterable[Tensor]:

@@ -8,7 +8,6 @@ import ctypes
 import os
 import platform
 import signal
-import threading
 
 _PR_GET_TID_ADDRESS = 40
 _CLONE_PARENT = 0x00008000
@@ -51,8 +50,3 @@ def clone() -> int:
     if pid < 0:
         raise OSError(error, os.strerror(error))
     return pid
-
-
-def refresh_native_id() -> None:
-    """Update the main thread's `native_id` in a forked process, which Python 3.11 does not do."""
-    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]

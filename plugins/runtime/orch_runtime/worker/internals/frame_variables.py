@@ -12,7 +12,6 @@ import dis
 import functools
 import gc
 import itertools
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from inspect import CO_GENERATOR, CO_OPTIMIZED, CO_VARARGS, CO_VARKEYWORDS
 from types import CodeType, FrameType, GeneratorType
@@ -29,26 +28,16 @@ _BAR = ("n", "last_print_n")
 _COUNT_AT = object.__basicsize__  # offset of an enumerate's counter, unchanged since Python 2.3
 
 
-KEEPS_COPY = sys.version_info < (3, 13)  # a function's `f_locals` is a copy, refreshed on each access
-
-
 def variables(frame: FrameType) -> dict[str, Any]:
     """Return a copy of the frame's local variables that have a value."""
-    known = frame.f_locals
-    values = dict(known)
-    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
-        known.clear()  # the copy would keep objects alive that the function has released
-    return values
+    return dict(frame.f_locals)
 
 
 def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     """Return the values that `names` have in the frame's locals or globals. This is faster than :func:`variables`."""
     known = frame.f_locals
     others = frame.f_globals
-    values = {name: known[name] if name in known else others[name] for name in names if name in known or name in others}
-    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
-        known.clear()
-    return values
+    return {name: known[name] if name in known else others[name] for name in names if name in known or name in others}
 
 
 def check(frame: FrameType, names: Iterable[str]) -> None:
@@ -95,29 +84,9 @@ def assign(frame: FrameType, values: Mapping[str, Any]) -> None:
     for name, value in values.items():
         home = scope_of(frame, name)
         if isinstance(home, FrameType):
-            _set(home, {name: value})
+            home.f_locals[name] = value
         else:
             home[name] = value
-
-
-def release(frame: FrameType) -> None:
-    """Clear `frame.f_locals`, the dict in which Python before 3.13 keeps a copy of a function's variables.
-
-    That copy would keep objects alive after the script has deleted them. Simply emptying the dict is not safe, because
-    Python could write it back and so unset the real variables.
-
-    Call this just before returning from a `sys.settrace` function.
-    """
-    if KEEPS_COPY and frame.f_code.co_flags & CO_OPTIMIZED:
-        _set(frame, {})
-
-
-def _set(frame: FrameType, values: Mapping[str, Any]) -> None:
-    known = frame.f_locals
-    known.update(values)
-    if KEEPS_COPY:
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-        known.clear()
 
 
 def scope_of(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
@@ -140,8 +109,8 @@ def scope_of(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
 def _own_variables(code: CodeType) -> frozenset[str]:
     """Return the names of a function's variables, or an empty set if `code` is the body of a module or class.
 
-    Variables that exist only inside comprehensions are left out. Since Python 3.12, `co_varnames` includes those (PEP
-    709), so this function inspects the bytecode to tell them apart.
+    Variables that exist only inside comprehensions are left out. `co_varnames` includes those (PEP 709), so this
+    function inspects the bytecode to tell them apart.
     """
     if not code.co_flags & CO_OPTIMIZED:
         return frozenset()
@@ -200,7 +169,7 @@ def _shift_bar(frame: FrameType, by: int) -> None:
     known = seen(frame, ("self", *_BAR))
     if known.keys() < {"self", *_BAR} or not hasattr(known["self"], "initial"):
         return
-    _set(frame, {name: known[name] + by for name in _BAR})
+    frame.f_locals.update({name: known[name] + by for name in _BAR})
     for name in ("initial", *_BAR):
         setattr(known["self"], name, getattr(known["self"], name) + by)
 

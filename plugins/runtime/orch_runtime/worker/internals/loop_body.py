@@ -18,23 +18,20 @@ import ast
 import copy
 import inspect
 import linecache
-import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from itertools import islice
 from operator import or_
 from types import CodeType, FrameType
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.errors import LoopError
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.object_snapshots import ObjectSnapshot, ReachableObjects
 
-_PARSING = threading.Lock()  # in Python 3.11, parsing in two threads at once can fail
-
-Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
-Scope: TypeAlias = ast.Module | Function
+type Function = ast.FunctionDef | ast.AsyncFunctionDef
+type Scope = ast.Module | Function
 
 ITEMS = "__orch_items__"
 AGAIN = "__orch_again__"
@@ -63,7 +60,7 @@ class Body:
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, samples: object, frame: FrameType, *, remembers_refusal: bool = False) -> "Body":
+    def of(cls, samples: object, frame: FrameType, *, remembers_refusal: bool = False) -> Body:
         """Find the script's training loop on the call stack, and return its body in a form that can be rerun.
 
         `samples` is the iterator that the loop reads, and `frame` is the frame that has called this iterator.
@@ -121,7 +118,7 @@ class Body:
             self._before = {name: known[name] for name in self._loop_carried if name in known}
         self._attributes = self._reached.now(known)
 
-    def for_later(self) -> "Body":
+    def for_later(self) -> Body:
         """Return a copy of this object that can rerun the training loop's current iteration at a later time.
 
         The copy keeps this iteration's saved variables and loop counter, even after the loop has moved on.
@@ -267,8 +264,7 @@ class Body:
         text = f"def outer(__class__):\n def {AGAIN}({', '.join([*names, ITEMS])}): pass\n return {AGAIN}"
         if self.within:  # private names must be mangled with the class's name
             text = f"class {self.within}:\n" + "\n".join(f" {line}" for line in text.split("\n"))
-        with _PARSING:
-            tree = ast.parse(text)
+        tree = ast.parse(text)
         run = next(node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == AGAIN)
         run.body = [*([ast.Global(sorted(self._declared_global))] if self._declared_global else []), self._again()]
         exec(self._code(tree.body), self.frame.f_globals, compiled)  # the script's own code
@@ -277,8 +273,7 @@ class Body:
     def _code(self, body: list[ast.stmt]) -> CodeType:
         module = ast.fix_missing_locations(ast.Module(body, []))
         code = self.frame.f_code
-        with _PARSING:
-            compiled: CodeType = compile(module, code.co_filename, "exec", code.co_flags & _FUTURE, dont_inherit=True)
+        compiled: CodeType = compile(module, code.co_filename, "exec", code.co_flags & _FUTURE, dont_inherit=True)
         return compiled
 
 
@@ -392,10 +387,9 @@ def _parsed(code: CodeType, variables: Mapping[str, Any]) -> ast.Module | None:
     """Return the syntax tree of the file that `code` comes from, or None if the file is missing or has changed."""
     text = "".join(linecache.getlines(code.co_filename, dict(variables)))
     try:
-        with _PARSING:
-            compiled = compile(text, code.co_filename, "exec", dont_inherit=True)
-            return ast.parse(text) if code in _codes(compiled) else None
-    except (SyntaxError, ValueError):
+        compiled = compile(text, code.co_filename, "exec", dont_inherit=True)
+        return ast.parse(text) if code in _codes(compiled) else None
+    except SyntaxError, ValueError:
         return None
 
 

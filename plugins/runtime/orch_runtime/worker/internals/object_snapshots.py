@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from operator import is_
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -34,8 +34,6 @@ from torch.utils.data import DataLoader, Dataset
 from orch_core.contracts.partitioned import PartitionedState
 from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.internals.zero_grad_patch import prepared_buffers
-
-T = TypeVar("T")
 
 SMALL_BYTES = 4096  # a tensor or array up to this size is always copied
 MOST_PARTS = 10_000  # objects, containers and tensors in one snapshot
@@ -69,7 +67,7 @@ class _Limits:
 _EACH_ITERATION = _Limits(copied=1000, followed=32, total_bytes=256 << 10)
 _REPLAY = _Limits(copied=100_000, followed=1000, total_bytes=16 << 20)
 
-_Part: TypeAlias = "_Object | _Container | _Tensor | _Array"
+type _Part = _Object | _Container | _Tensor | _Array
 
 
 class ObjectSnapshot:
@@ -182,7 +180,7 @@ class ReachableObjects:
 # ---------------------------------------------------------------- what is saved
 
 
-def _cached(function: Callable[[type], T]) -> Callable[[type], T]:
+def _cached[T](function: Callable[[type], T]) -> Callable[[type], T]:
     """Apply `functools.cache` to a function whose argument is a class.
 
     This wrapper exists only for mypy, which would otherwise reject a class as the cached function's argument.
@@ -233,7 +231,7 @@ def _inner(values: Iterable[Any]) -> list[Any]:
     return [value for value in values if _has_contents(type(value)) and type(value) is not FunctionType]
 
 
-def _size(value: "Tensor | np.ndarray[Any, Any]") -> int:
+def _size(value: Tensor | np.ndarray[Any, Any]) -> int:
     return value.numel() * value.element_size() if isinstance(value, Tensor) else value.nbytes
 
 
@@ -421,7 +419,7 @@ class _Array:
 
     inner = ()
 
-    def __init__(self, value: "np.ndarray[Any, Any]", *, copies: bool) -> None:
+    def __init__(self, value: np.ndarray[Any, Any], *, copies: bool) -> None:
         self.value = value
         self._saved = value.copy() if copies and value.flags.writeable else None
 

@@ -164,7 +164,7 @@ class PinnedProject:
     def _is_older_than_job(self, path: str) -> bool:
         try:
             return os.path.getmtime(path) < float(self._archive.with_suffix(JOB_START).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def _is_generated(self, path: str) -> bool:
@@ -365,7 +365,7 @@ def _stored_lines(filename: str, module_globals: dict[str, Any] | None = None) -
         return _update_lines(filename, module_globals)
     try:
         lines = io.StringIO(importlib.util.decode_source(source)).readlines()
-    except (SyntaxError, UnicodeDecodeError):
+    except SyntaxError, UnicodeDecodeError:
         return []
     if lines and not lines[-1].endswith("\n"):
         lines[-1] += "\n"

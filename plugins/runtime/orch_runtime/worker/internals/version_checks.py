@@ -1,6 +1,5 @@
 """The checks that Python and PyTorch have the internals that a worker relies on. See `orch_runtime.tested_versions`."""
 
-import ctypes
 import platform
 import sys
 from collections.abc import Iterator
@@ -29,8 +28,6 @@ def check_versions() -> list[str]:
 
 
 def _python_names() -> Iterator[str]:
-    if frame_variables.KEEPS_COPY:
-        yield from missing(ctypes.pythonapi, "the C function", "PyFrame_LocalsToFast")
     yield from missing(sys._getframe(), "frame", "f_lasti f_code.co_positions f_code.co_qualname")
 
 
@@ -65,7 +62,7 @@ def _loop_exits() -> list[bool]:
     seen: list[bool] = []
 
     class Endless:
-        def __iter__(self) -> "Endless":
+        def __iter__(self) -> Endless:
             return self
 
         def __next__(self) -> int:

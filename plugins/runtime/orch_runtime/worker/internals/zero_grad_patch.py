@@ -29,7 +29,7 @@ class Watcher(Protocol):
 
 
 # By the id of a prepared model or optimizer, which lives at least as long as its watcher.
-_WATCHERS: "weakref.WeakValueDictionary[int, Watcher]" = weakref.WeakValueDictionary()
+_WATCHERS: weakref.WeakValueDictionary[int, Watcher] = weakref.WeakValueDictionary()
 
 
 def watch(obj: object, watcher: Watcher) -> None:

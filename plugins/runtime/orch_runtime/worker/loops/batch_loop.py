@@ -41,14 +41,14 @@ class Batches:
     Its length is the number of batches in a whole epoch.
     """
 
-    def __init__(self, loop: "BatchLoop", loader: Loader) -> None:
+    def __init__(self, loop: BatchLoop, loader: Loader) -> None:
         self._loop = loop
         self._loader = loader
 
     def __len__(self) -> int:
         return len(self._loader)
 
-    def __iter__(self) -> "Iterator[Batch]":
+    def __iter__(self) -> Iterator[Batch]:
         return self._loop.batches(self._loader)
 
 
@@ -70,7 +70,7 @@ class Batch:
         step: The number of the global step that runs on this batch.
     """
 
-    def __init__(self, loop: "BatchLoop", step: GlobalStep) -> None:
+    def __init__(self, loop: BatchLoop, step: GlobalStep) -> None:
         self._loop = loop
         self._context = loop.context
         self.step = step

@@ -16,7 +16,7 @@ import base64
 import itertools
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -29,9 +29,6 @@ from orch_runtime.worker.loops.loop_setup import LoopSetup
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.state.carried_values import decode, encode
 from orch_runtime.worker.state.stored_secrets import GATHERED
-
-Item = TypeVar("Item")
-T = TypeVar("T")
 
 EXCHANGED = 24 * 1024 * 1024  # characters from all members in one exchange, which may be forwarded as one message
 REMEMBERED = 64 * 1024  # the most characters of one gather that are kept for workers that join within the epoch
@@ -61,7 +58,7 @@ class Gathering:
         slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
         return [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
 
-    def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+    def map[Item, T](self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         """Return ``[act(item) for item in items]``, with the items divided among the members.
 
         Before the first step and after the last one, this worker computes all items itself.
@@ -82,7 +79,7 @@ class Gathering:
             members = _main_first(gathered)
         return [results[index] for index in range(len(given))]
 
-    def once(self, act: Callable[[], T]) -> T | None:
+    def once[T](self, act: Callable[[], T]) -> T | None:
         """Call `act` on one member, and return its result on all of them. If that member dies, another calls `act`.
 
         The main worker makes the call if it is a member, so that a script's files stay on one host.
@@ -97,7 +94,7 @@ class Gathering:
         self._loops.context.main_code.note_due()
         return self._sync_local_ranks(act() if self._is_main and is_first else None)
 
-    def _sync_local_ranks(self, result: T) -> T:
+    def _sync_local_ranks[T](self, result: T) -> T:
         """Wait for all processes of this worker at the end of ``run.once``, and return `result` unchanged.
 
         Only one process calls the function given to ``run.once``. If that function tries to communicate with the other
@@ -106,7 +103,7 @@ class Gathering:
         self._loops.context.mesh.ranks.gather("the end of run.once()", None)
         return result
 
-    def _call_seeded(self, act: Callable[[Item], T], item: Item, index: int) -> T:
+    def _call_seeded[Item, T](self, act: Callable[[Item], T], item: Item, index: int) -> T:
         """Call `act(item)` with a seed that does not depend on the worker, and restore the script's RNG state."""
         host_rng = Generators.now()
         device_rng = accelerator.generator_state()

@@ -24,7 +24,7 @@ from contextlib import AbstractContextManager, suppress
 from enum import Enum
 from functools import partial
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -39,8 +39,6 @@ from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
 from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.recut_checks import FRAMEWORK_LOOP
-
-T = TypeVar("T")
 
 
 class IterationStage(Enum):
@@ -82,7 +80,7 @@ class LoaderLoop:
         self._computed: Sequence[Tensor | None] = []  # the gradients of a replay of the body
         intercept_backward(self)
 
-    def __iter__(self) -> "LoaderLoop":
+    def __iter__(self) -> LoaderLoop:
         return self
 
     def __next__(self) -> Any:
@@ -110,7 +108,7 @@ class LoaderLoop:
         self._count(frame)
         return data
 
-    def _act(self, act: Callable[..., T], *arguments: Any) -> T:
+    def _act[T](self, act: Callable[..., T], *arguments: Any) -> T:
         """Return `act(*arguments)`. If that raises, end the current iteration of the training loop.
 
         The error is raised again later if the script swallows it.
@@ -260,7 +258,7 @@ class LoaderLoop:
                 f"optimizer.step() without a closure, {OTHER_LOOP}"
             )
 
-    def _compute(self, iteration: "Iteration", run: Callable[[], None]) -> None:
+    def _compute(self, iteration: Iteration, run: Callable[[], None]) -> None:
         """Compute the gradients of this worker's shards, and average them with those of the other workers.
 
         The script has already run the forward pass for one shard, and the callback `run` performs its backward pass.
@@ -305,7 +303,7 @@ class LoaderLoop:
             self._steps.gradients.put(self._computed)
             self._computed = []  # gradients to which anything else refers have to be copied
 
-    def _end(self, iteration: "Iteration") -> None:
+    def _end(self, iteration: Iteration) -> None:
         """Finish the step's passes, before the script's call of ``loss.backward()`` returns."""
         if self._carried.variables and self._body is not None:
             self._carried.leave_variables(self._body.variables)

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset
@@ -68,8 +68,6 @@ from orch_runtime.worker.step.step_profiler import StepProfiler
 from orch_runtime.worker.step.stopwatch import Stopwatch
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.decisions import Decisions
-
-T = TypeVar("T")
 
 SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
 MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
@@ -363,7 +361,7 @@ class LoopSetup:
             steps.epoch.remember(known)
         return float(known.get(SUM, math.nan))
 
-    def gather_slices(self, call: str, value: T) -> list[T]:
+    def gather_slices[T](self, call: str, value: T) -> list[T]:
         """All-gather `value` among the data-parallel processes of this worker.
 
         If a shard has fewer samples than there are processes, some processes get a duplicate sample. That may distort

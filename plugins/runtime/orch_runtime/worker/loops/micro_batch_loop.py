@@ -31,7 +31,7 @@ class Steps:
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> "Iterator[TrainingStep]":
+    def __iter__(self) -> Iterator[TrainingStep]:
         loop = self._loop
         for _ in self._epochs:
             for batch in loop.batches(MicroBatchIndices(self._micro_batches, loop.context.spec.seed), CALL):

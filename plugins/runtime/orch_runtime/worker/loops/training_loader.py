@@ -83,7 +83,7 @@ class TrainingLoader:
         options["persistent_workers"] = bool(options.get("persistent_workers") and self.num_workers)
         return functools.partial(DataLoader, **options), (self._dataset,)
 
-    def __copy__(self) -> "TrainingLoader":
+    def __copy__(self) -> TrainingLoader:
         return TrainingLoader(self._loops, self._dataset, self._options)
 
     def __iter__(self) -> Iterator[Any]:

@@ -161,7 +161,7 @@ def _report(name: str, args: tuple[Any, ...]) -> None:
             return
         try:
             event = _event_of(name, args)
-        except (OSError, TypeError, ValueError):  # the script gets the error of its own call
+        except OSError, TypeError, ValueError:  # the script gets the error of its own call
             return
         if not event.path.startswith(SYSTEM) and "/__pycache__" not in event.path:
             for listener in [*_listeners]:

@@ -146,7 +146,7 @@ class OwnCheckpoints:
         """
         try:
             status = os.stat(given)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         if not stat.S_ISREG(status.st_mode) or status.st_mtime < self._record.began_at - CLOCK_SKEW_S:
             return False

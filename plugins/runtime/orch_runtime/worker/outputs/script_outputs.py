@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
@@ -34,8 +34,6 @@ from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.process.settings import WorkerSettings
-
-T = TypeVar("T")
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
 STORED = re.compile(rf"\.?[0-9a-f]{{11}}-|{POOL.rstrip('/')}(/|$)")  # a run's checkpoints and records, and the pool
@@ -325,7 +323,7 @@ class ScriptOutputs:
         if self._is_watching and not self._is_in_setup and isinstance(path, str | os.PathLike):
             self._subprocesses.restore_folder(os.path.realpath(path))
 
-    def repeatable(self, act: Callable[[], T], call: int) -> Callable[[], T]:
+    def repeatable[T](self, act: Callable[[], T], call: int) -> Callable[[], T]:
         """Wrap the function of a ``run.once``, so that a second attempt does not double the rows of the first.
 
         `call` is a number that tells this call from all others of the present workers, and is equal on all of them.

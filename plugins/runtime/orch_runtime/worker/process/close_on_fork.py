@@ -17,7 +17,7 @@ from orch_core.network import links
 from orch_runtime.local import proc
 
 _PR_SET_PDEATHSIG = 1
-_sockets: "weakref.WeakSet[socket.socket]" = weakref.WeakSet()
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 _ports: set[int] = set()
 
 

@@ -58,7 +58,7 @@ class PassObserver(Protocol):
     The gradients of these passes are discarded, so they do not affect training.
     """
 
-    def rehearse(self, passes: "RehearsedPasses") -> Iterator[Shard]:
+    def rehearse(self, passes: RehearsedPasses) -> Iterator[Shard]:
         """Run extra diagnostic passes before the real passes of a step. Their gradients are discarded.
 
         Implement this as a generator that executes ``yield from passes.rehearse(shard)`` for each extra pass. It must

@@ -83,7 +83,7 @@ class Schedule:
     options: Sequence[Options]  # the scheduled options of each parameter group, before training
 
     @classmethod
-    def of(cls, optimizer: torch.optim.Optimizer, schedulers: Sequence[LRScheduler]) -> "Schedule":
+    def of(cls, optimizer: torch.optim.Optimizer, schedulers: Sequence[LRScheduler]) -> Schedule:
         """Record the present state of `schedulers` and of the options that they control."""
         states = [copied(scheduler.state_dict()) for scheduler in schedulers]
         return cls(optimizer, schedulers, states, [copied(_scheduled(group)) for group in optimizer.param_groups])

@@ -243,7 +243,7 @@ def _sources(path: Path, package: str, seen: set[Path]) -> Iterator[ast.Module]:
         if is_library and b"orch_core" not in source:
             return
         tree = ast.parse(source)
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return
     yield tree
     for name in _imported(tree, package):
@@ -270,7 +270,7 @@ def _files(name: str) -> Iterator[tuple[Path, str]]:
         return
     try:
         spec = importlib.util.find_spec(first)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return
     while spec is not None:
         if spec.origin is not None and spec.origin.endswith(".py") and not _is_standard(spec.origin):

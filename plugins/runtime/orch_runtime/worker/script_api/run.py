@@ -1,9 +1,11 @@
 """The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/reference/training-api.md."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -23,17 +25,15 @@ from orch_runtime.worker.state.carried_values import Carried
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-Item = TypeVar("Item")
-T = TypeVar("T")
 
 LOG_FORM = 'run.log() takes keywords or a dictionary of names: write run.log(loss=loss) or run.log({"loss": loss})'
 LOG_STEP = "run.log() takes no step, because orch records each value at the current one: write run.log(values)"
 
-_run: "Run | None" = None
+_run: Run | None = None
 _first_init: CellCall | None = None
 
 
-def init() -> "Run":
+def init() -> Run:
     """Seed the random generators, and return the training run of this process.
 
     Call this before you build the model: it seeds torch, NumPy and random with the job's seed. Under ``orch run`` the
@@ -60,7 +60,7 @@ def init() -> "Run":
     return run
 
 
-def current() -> "Run":
+def current() -> Run:
     """Return this process's :class:`Run` object, without the initialization that ``orch.init()`` performs.
 
     If the script was started without `orch run`, the first call creates the object.
@@ -71,7 +71,7 @@ def current() -> "Run":
     return _run
 
 
-def adapter_session(run: "Run | None" = None) -> AdapterSession:
+def adapter_session(run: Run | None = None) -> AdapterSession:
     """Return the object through which framework adapters, such as the Lightning plugin, control this worker.
 
     The object belongs to `run`, which defaults to the :class:`Run` of this process.
@@ -190,7 +190,7 @@ class Run:
         self._session.note_is_main_read()
         return self._session.is_main
 
-    def mesh(self, tp: int = 1) -> "DeviceMesh":
+    def mesh(self, tp: int = 1) -> DeviceMesh:
         """Return this worker's processes as a device mesh, over which PyTorch can shard a model.
 
         The worker's processes (``--procs-per-worker``) become the world of ``torch.distributed``. With one process, as
@@ -580,7 +580,7 @@ class Run:
         """
         return self._session.gathering.gather(value)
 
-    def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+    def map[Item, T](self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         """Compute ``[act(item) for item in items]``, dividing the calls among the workers.
 
         Call this on all workers, either after a step's backward passes or between the loops over batches. If a worker
@@ -601,7 +601,7 @@ class Run:
         with self._session.outputs.for_job():
             return self._session.gathering.map(act, items)
 
-    def once(self, act: Callable[[], T]) -> T | None:
+    def once[T](self, act: Callable[[], T]) -> T | None:
         """Call a function on one worker while the others wait, for example to write a folder.
 
         Call this on all workers, either after a step's backward passes or between the loops over batches. If the chosen

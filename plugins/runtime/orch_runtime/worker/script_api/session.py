@@ -172,7 +172,7 @@ class Session:
         self.at_script_end: list[Callable[[], None]] = []  # called if the script reaches its last line
 
     @classmethod
-    def alone(cls, setting: WorkerSettings) -> "Session":
+    def alone(cls, setting: WorkerSettings) -> Session:
         """Set up training for a script that was started with plain `python`, as a job with a single worker.
 
         This installs a hook that explains uncaught exceptions, and another that writes the job's summary at exit.
@@ -510,5 +510,5 @@ def _source() -> bytes | None:
     try:
         with io.open_code(sys.modules["__main__"].__file__ or "") as file:  # the pinned text, if there is one
             return file.read()
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None  # for example, Python reads the script from a terminal

@@ -6,7 +6,7 @@ The script's thread updates these blocks, while other workers may read them at a
 import hashlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 
@@ -16,7 +16,7 @@ from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.protocol.worker.block_commit import BlockVersions
 from orch_runtime.worker.state.changed_rows import ChangedRows
 
-Message: TypeAlias = Sequence[Tensor]
+type Message = Sequence[Tensor]
 
 
 class HeldBlocks:

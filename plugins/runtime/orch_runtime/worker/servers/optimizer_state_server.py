@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -26,7 +26,7 @@ from orch_runtime.worker.view.script_ends import HAS_ENDED
 READ = "optimizer-state"
 ANSWER_BYTES = 32 << 20  # an answer is a copy, which ends with the parameter that exceeds this size
 
-Stamp: TypeAlias = list[tuple[torch.device, int, int]]  # each tensor's device, identity and version
+type Stamp = list[tuple[torch.device, int, int]]  # each tensor's device, identity and version
 
 
 class Refusal(StrEnum):

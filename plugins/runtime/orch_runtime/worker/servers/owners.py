@@ -7,7 +7,7 @@ The state consists of numbered *units*, each of which has its own owners. A unit
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -24,7 +24,7 @@ from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 #: A function like :meth:`GradientSync.owners`.
-Place: TypeAlias = Callable[[Sequence[int], Sequence[Keeper], Sequence[Collection[int]]], Sequence[Collection[int]]]
+type Place = Callable[[Sequence[int], Sequence[Keeper], Sequence[Collection[int]]], Sequence[Collection[int]]]
 
 
 class Owners(ABC):

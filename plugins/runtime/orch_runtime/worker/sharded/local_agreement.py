@@ -14,7 +14,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from itertools import zip_longest
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -25,8 +24,6 @@ from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.wire.peer_group import LinkLost
 from orch_runtime.local.local_ranks import LocalRanks
-
-T = TypeVar("T")
 
 Parts = tuple[BarrierPart, ...]
 
@@ -41,7 +38,7 @@ class _Broken:
     is_mismatch: bool = False
 
     @classmethod
-    def of(cls, error: ViewBroken) -> "_Broken":
+    def of(cls, error: ViewBroken) -> _Broken:
         if isinstance(error, CursorMismatch):
             return cls(str(error), error.member, is_mismatch=True)
         return cls(str(error), error.peer, error.silent) if isinstance(error, LinkLost) else cls(str(error))
@@ -65,7 +62,7 @@ class LocalAgreement:
         self._ranks = ranks
         self._report = report
 
-    def together(self, place: str, exchange: Callable[[], T]) -> T:
+    def together[T](self, place: str, exchange: Callable[[], T]) -> T:
         """Run an `exchange` with other workers, and return its result if it has succeeded on all local ranks.
 
         If it raises ViewBroken on any local rank, all of them raise ViewBroken.
@@ -104,7 +101,7 @@ class LocalAgreement:
             raise outcome.error()
         return tuple(_for_rank(part, self._ranks.rank) for part in outcome)
 
-    def _attempt(self, exchange: Callable[[], T]) -> T | _Broken:
+    def _attempt[T](self, exchange: Callable[[], T]) -> T | _Broken:
         try:
             return exchange()
         except ViewBroken as error:

@@ -3,7 +3,6 @@
 import os
 import socket
 from collections.abc import Sequence
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
@@ -15,8 +14,6 @@ from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.internals import distributed_patches
 from orch_runtime.worker.process.settings import LOOPBACK
 from orch_runtime.worker.sharded.write_watch import WriteWatch
-
-T = TypeVar("T")
 
 
 class LocalMesh:
@@ -56,7 +53,7 @@ class LocalMesh:
         rank = self.ranks.rank
         return [other for other in range(rank % self.tp, self.ranks.size, self.tp) if other != rank]
 
-    def gather_slices(self, place: str, value: T) -> list[T]:
+    def gather_slices[T](self, place: str, value: T) -> list[T]:
         """All-gather `value`, and return one entry per data-parallel rank. All local ranks must call this."""
         return self.ranks.gather(place, value)[:: self.tp]
 

@@ -1,9 +1,7 @@
 """The division of a shard's samples among the processes of one worker."""
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 
 class Slice(NamedTuple):
@@ -22,7 +20,7 @@ class Slice(NamedTuple):
         start = self.number * size + min(self.number, larger)
         return range(start, start + size + (self.number < larger))
 
-    def read(self, samples: Sequence[T]) -> Sequence[T]:
+    def read[T](self, samples: Sequence[T]) -> Sequence[T]:
         """Return those of a shard's `samples` that this process loads.
 
         Every process has to run every pass, because FSDP's collectives need all of them. So a process for which no

@@ -158,7 +158,7 @@ class Start:
     scalers: Mapping[str, torch.amp.GradScaler] = field(default_factory=dict)  # copies of those that `others` lacks
 
     @classmethod
-    def of(cls, prepared: Prepared, buffers: Sequence[Tensor] | None = None) -> "Start":
+    def of(cls, prepared: Prepared, buffers: Sequence[Tensor] | None = None) -> Start:
         """Record the buffers, gradients and other values that a pass may change, as they are at the start of a batch.
 
         A caller that has already copied the models' buffers can give those copies as `buffers`, to avoid a second copy.
@@ -294,8 +294,8 @@ def install(prepared: Prepared, blob: Blob) -> None:
             in_eval_mode = {*header["eval"]}
             for name, module in prepared.modules:
                 module.training = name not in in_eval_mode
-        for optimizer, raw in zip(prepared.optimizers, header["optimizers"], strict=True):
-            _install_optimizer(prepared, optimizer, raw, tensors)
+        for optimizer, saved in zip(prepared.optimizers, header["optimizers"], strict=True):
+            _install_optimizer(prepared, optimizer, saved, tensors)
         names = sorted([*prepared.named_others(), *_kept(prepared)])
         if {*header["others"]} not in ({*names}, {*names} - {SCALES}):  # older checkpoints have no scales
             raise ConfigurationError(

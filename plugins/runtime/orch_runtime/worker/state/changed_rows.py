@@ -25,7 +25,6 @@ MOST_CHANGES = 1 / 2  # of a block's bytes. With more changes, a new base is che
 #: The same limit when a base is first reused. That stores the base a second time, which pays off only if further
 #: checkpoints can use it. So a block that changes faster than this per checkpoint gets no base at all.
 MOST_FIRST_CHANGES = 1 / 4
-MAP_NORESERVE = getattr(mmap, "MAP_NORESERVE", 0x4000)  # Python has the name since 3.13
 
 
 @dataclass(slots=True)
@@ -124,7 +123,7 @@ class ChangedRows:
 
 def _untouched_flags(count: int) -> NDArray[np.bool_]:
     """Return `count` false flags that occupy memory only where they are written, which is for the blocks held here."""
-    mapping = mmap.mmap(-1, count, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+    mapping = mmap.mmap(-1, count, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | mmap.MAP_NORESERVE)
     with suppress(OSError):  # the kernel has no huge pages
         mapping.madvise(mmap.MADV_NOHUGEPAGE)
     return np.frombuffer(mapping, np.bool_)

@@ -42,7 +42,7 @@ class _ListStart:
         is_long_enough = len(self.items) >= self.length
         return is_long_enough and all(all(map(operator.is_, self.items[end], self.copy[end])) for end in ends)
 
-    def extended(self, length: int) -> "_ListStart":
+    def extended(self, length: int) -> _ListStart:
         self.copy.extend(self.items[len(self.copy) : length])
         return _ListStart(self.name, self.items, self.copy, length, has_grown=True)
 
@@ -94,7 +94,7 @@ class Frozen:
         values: Iterable[tuple[str, Any]],
         sharded_like: ParameterName = lambda _: None,
         lists: Mapping[str, _ListStart] | None = None,
-    ) -> "Frozen":
+    ) -> Frozen:
         """Return a snapshot of `values`, which are (name, value) pairs with unique names.
 
         `lists` is the attribute of that name of the previous step's snapshot. Raises ConfigurationError if a value
@@ -105,7 +105,7 @@ class Frozen:
         tensors = [*map(_copy_if_small, packer.tensors)]
         return cls(packed, tensors, packer.names, [tensor._version for tensor in tensors], packer.like, packer.lists)
 
-    def whole(self, sharded_like: ParameterName = lambda _: None) -> "Frozen":
+    def whole(self, sharded_like: ParameterName = lambda _: None) -> Frozen:
         """Return this snapshot with the items of its long lists, exactly as if it had serialized all of them at once.
 
         Raises ConfigurationError if a large tensor has been modified in place since the snapshot was taken.

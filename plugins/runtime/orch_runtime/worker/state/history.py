@@ -91,9 +91,9 @@ class LoopHistory:
     main_due: tuple[int, int, int, int] | None = None
 
     @classmethod
-    def first(cls, shards: int) -> "LoopHistory":
+    def first(cls, shards: int) -> LoopHistory:
         return cls(Cursor(shards), ((0, shards),))
 
-    def at(self, cursor: Cursor) -> "LoopHistory":
+    def at(self, cursor: Cursor) -> LoopHistory:
         """Return a copy of this record of training progress, with `cursor` as its position in the data."""
         return replace(self, cursor=cursor)

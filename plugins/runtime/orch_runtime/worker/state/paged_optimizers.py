@@ -6,9 +6,12 @@ memory is never freed, so a worker that loads several states must reuse it.
 """
 
 import inspect
+import warnings
 from typing import Any
 
 from torch import Tensor
+
+CAST_WARNING = "Optimizer.load_state_dict currently casts"
 
 
 def load_on_host(optimizer: Any, state: dict[str, Any]) -> None:
@@ -16,7 +19,9 @@ def load_on_host(optimizer: Any, state: dict[str, Any]) -> None:
 
     Paged optimizers come from bitsandbytes. Every other optimizer loads `state` as usual.
     """
-    optimizer.load_state_dict(state, **({"move_to_device": False} if _is_paged(optimizer) else {}))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", CAST_WARNING, FutureWarning)  # orch restores the saved precision itself
+        optimizer.load_state_dict(state, **({"move_to_device": False} if _is_paged(optimizer) else {}))
 
 
 def load(optimizer: Any, state: dict[str, Any]) -> None:
@@ -26,7 +31,7 @@ def load(optimizer: Any, state: dict[str, Any]) -> None:
     memory. Every other optimizer just has its `load_state_dict` called.
     """
     if not _is_paged(optimizer):
-        optimizer.load_state_dict(state)
+        load_on_host(optimizer, state)
         return
     before = dict(optimizer.state)
     load_on_host(optimizer, state)

@@ -39,7 +39,7 @@ class NamedBuffer:
     lengths: tuple[tuple[str, int, int], ...]  # attributes that began equal to a dimension: name, dimension, value
 
     @classmethod
-    def of(cls, name: str, owner: nn.Module, key: str) -> "NamedBuffer":
+    def of(cls, name: str, owner: nn.Module, key: str) -> NamedBuffer:
         numbers = [(attribute, value) for attribute, value in vars(owner).items() if type(value) is int]
         sizes = enumerate(getattr(owner._buffers[key], "shape", ()))
         lengths = ((attribute, dim, size) for dim, size in sizes for attribute, value in numbers if value == size)

@@ -27,7 +27,7 @@ class QuantizationScales:
         self.layers = layers
 
     @classmethod
-    def of(cls, modules: Iterable[nn.Module], name_of: Mapping[int, str]) -> "QuantizationScales":
+    def of(cls, modules: Iterable[nn.Module], name_of: Mapping[int, str]) -> QuantizationScales:
         """Return the scales of the layers among `modules` that bitsandbytes has quantized.
 
         Also adjust those layers so that a forward pass does not reorder their weights or cast their biases. Such a

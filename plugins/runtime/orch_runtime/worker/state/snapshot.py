@@ -143,7 +143,7 @@ class Snapshot:
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
 
     @classmethod
-    def unpack(cls, sent: Blob, step: Step) -> "Snapshot":
+    def unpack(cls, sent: Blob, step: Step) -> Snapshot:
         """Rebuild a snapshot of the training state from `sent`, a result of :meth:`pack`.
 
         Raises MalformedMessage if `sent` is invalid, or if its step number differs from `step`.

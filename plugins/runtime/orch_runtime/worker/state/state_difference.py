@@ -26,7 +26,7 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from torch import Tensor
@@ -45,8 +45,7 @@ MOST_THREADS = 8  # for hashing; one thread hashes 1 to 2 GB/s
 THREADS_FROM = 64 << 20  # bytes
 OMITTED = "omitted"  # the entry of a state's header that has the index and the hash of each tensor that is left out
 
-Answer: TypeAlias = list[tuple[int, str]]  # samples and hashes
-T = TypeVar("T")
+Answer = list[tuple[int, str]]  # samples and hashes
 
 
 class Question(NamedTuple):
@@ -144,7 +143,7 @@ class OwnCopies:
     This object holds copies of the script's tensors. Frozen weights may be referenced instead, and `live` lists those.
     """
 
-    def __init__(self, own: "OwnTensors") -> None:
+    def __init__(self, own: OwnTensors) -> None:
         self._own = own
         self.live = NONE
         self._tensors: dict[int, Tensor] = {}
@@ -281,7 +280,7 @@ def _description(tensor: Tensor) -> bytes:
     return f"{tensor.dtype} {list(tensor.shape)}\n".encode()
 
 
-def _read(value: Any, kind: type[T]) -> T:
+def _read[T](value: Any, kind: type[T]) -> T:
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:

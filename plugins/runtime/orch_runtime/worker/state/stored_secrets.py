@@ -103,7 +103,7 @@ def _in_barrier_part(part: Mapping[str, Any], rewrite: Rewrite) -> Mapping[str, 
         return part
     try:
         value = _in_base64(sent["piece"], rewrite)
-    except (MalformedMessage, ValueError):
+    except MalformedMessage, ValueError:
         value = ""
     return {**part, "said": f"{sent['sender']} {value}"}
 

@@ -18,6 +18,8 @@ Read :meth:`StepDriver.run_step` first, which shows a whole step. The driver del
 * `TrainingEnd` ends training together with the other members.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -143,7 +145,7 @@ class StepDriver:
         return self._state.global_step
 
     @property
-    def blocks(self) -> "BlockTraining | None":
+    def blocks(self) -> BlockTraining | None:
         """The training of partitioned weights, or None if the model has none. It exists once training has begun."""
         return self._state.blocks
 

@@ -126,5 +126,5 @@ def _core_wait_ns() -> int:
     """Return the total time that this thread has waited in the scheduler's queue, or 0 if the kernel does not tell."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_text().split()[1])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0

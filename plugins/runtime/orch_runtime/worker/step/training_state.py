@@ -7,6 +7,8 @@ optimizers when the next batch begins, so that code which the script runs earlie
 `state_handover.py` and `checkpoint_restore.py` obtain such a state, and pass it to :meth:`TrainingState.adopt`.
 """
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -64,7 +66,7 @@ class TrainingState:
 
     reducer: GradientReducer  # this and `owners` exist after StepDriver.start()
     owners: Owners
-    blocks: "BlockTraining | None" = None  # if the models have partitioned weights
+    blocks: BlockTraining | None = None  # if the models have partitioned weights
 
     def __init__(
         self,

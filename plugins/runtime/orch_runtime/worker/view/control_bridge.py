@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Concatenate, NoReturn, ParamSpec
+from typing import Any, Concatenate, NoReturn
 
 import torch
 from msgspec import Struct, field
@@ -127,10 +127,7 @@ class ScriptStatus(Struct, frozen=True):
     writes_frozen: bool = False  # as a joiner, its script has changed a frozen weight of which it had no copy
 
 
-Fields = ParamSpec("Fields")
-
-
-def takes_fields_of(
+def takes_fields_of[**Fields](
     struct: Callable[Fields, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, Fields], None]]:
     """Return a decorator that tells the type checker that a method's keywords are the fields of `struct`."""
@@ -214,7 +211,7 @@ class ControlBridge:
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
 
     @classmethod
-    def of(cls, spec: JobSpec) -> "ControlBridge":
+    def of(cls, spec: JobSpec) -> ControlBridge:
         return cls(spec.shards, balances_by_speed=spec.deal != "equal", reshardings=spec.cuts)
 
     def __enter__(self) -> Stepper:

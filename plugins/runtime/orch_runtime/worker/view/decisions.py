@@ -11,7 +11,7 @@ import functools
 import json
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from orch_core.timeouts import scaled
 from orch_runtime.local import known_secrets
@@ -19,8 +19,6 @@ from orch_runtime.protocol.checkpoint.manifest_types import DecisionEntries, Man
 from orch_runtime.protocol.leader.decisions import RUN_WARNING, WARNING, is_warning
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import ControlBridge
-
-T = TypeVar("T")
 
 SETUP: Final = "setup"  # the key of the decisions in a manifest
 PROGRAM_PREFIX = "@"  # the prefix of decisions that are valid for one version of the code and the arguments in one run
@@ -79,7 +77,7 @@ class Decisions:
         """
         return _decoded(self._inherited["decisions"].get(name) or self._known.get(name, "null"))
 
-    def decide(self, name: str, value: T) -> T:
+    def decide[T](self, name: str, value: T) -> T:
         """Agree with all workers on a value for `name`, and return it.
 
         This worker proposes `value`, and the first proposal wins. The result is saved in checkpoints.
@@ -87,7 +85,7 @@ class Decisions:
         inherited = self._inherited["decisions"].get(name)
         return self._settle(name, value) if inherited is None else cast(T, _decoded(inherited))
 
-    def decide_at_first_start(self, name: str, value: T, earlier: T) -> T:
+    def decide_at_first_start[T](self, name: str, value: T, earlier: T) -> T:
         """Agree with all workers on a permanent value for `name`, and return it.
 
         In a new job, this worker proposes `value`. A resumed job keeps the value in its checkpoint, even if the
@@ -95,7 +93,7 @@ class Decisions:
         """
         return self.decide(STATE_PREFIX + name, earlier if self._inherited.get("is_resumed") else value)
 
-    def decide_for_run(self, name: str, value: T) -> T:
+    def decide_for_run[T](self, name: str, value: T) -> T:
         """Agree with all workers on a value for `name` that is not saved in checkpoints, and return it.
 
         This worker proposes `value`, and the first proposal wins. A resumed job chooses again.
@@ -110,7 +108,7 @@ class Decisions:
         """
         return [*self._inherited["decisions"]]
 
-    def follow_main(self, name: str, value: T) -> T:
+    def follow_main[T](self, name: str, value: T) -> T:
         """Let the main worker (`w0`) choose the value of `name` for all workers, and return that value.
 
         The main worker proposes its `value`, and the others wait. They propose their own only if the main worker
@@ -126,7 +124,7 @@ class Decisions:
             bridge.wait_until(lambda: name in bridge.decided or not bridge.main_prepares)
         return self._settle(name, value)
 
-    def hand_down(self, name: str, value: T, update: Callable[[T], T]) -> T:
+    def hand_down[T](self, name: str, value: T, update: Callable[[T], T]) -> T:
         """Let the main worker choose the value of `name` as `follow_main` does, and save it in checkpoints.
 
         A new job uses `value`. After `orch update` or a resume, it uses the result of calling `update` with the value
@@ -191,7 +189,7 @@ class Decisions:
     def _known(self) -> Mapping[str, str]:
         return self._bridge.read().status.decisions
 
-    def _settle(self, name: str, value: T) -> T:
+    def _settle[T](self, name: str, value: T) -> T:
         self.record(name, value)
         if not self._is_local:
             self._bridge.wait_until(lambda: name in self._bridge.decided)
@@ -209,7 +207,7 @@ class Decisions:
                 self._bridge.wait_until(lambda: SETUP in self._bridge.decided or not self._bridge.main_prepares)
             return self._settle(SETUP, new)
         manifest, goes_back = origin
-        before = manifest.get(SETUP, new | {"earlier_release": True})
+        before: dict[str, Any] = manifest.get(SETUP, new | {"earlier_release": True})
         for name in before["decisions"]:
             if name.startswith(WARNING):  # it still applies to the state that this run has started from
                 self.record(name, True)

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import struct
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
@@ -20,8 +20,6 @@ PORT = struct.Struct("<H")
 READS_MEMORY = b"\x01"
 READS_SOCKET = b"\x00"
 SAMPLES = Kind.STATE  # on a joiner's connection: a question that precedes a state, which one frame answers
-
-V = TypeVar("V")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +51,7 @@ def framed(body: bytes) -> bytes:
     return LENGTH.pack(len(body)) + body
 
 
-async def read_frame(sock: socket.socket, kind: type[V]) -> V:
+async def read_frame[V](sock: socket.socket, kind: type[V]) -> V:
     """Read one length-prefixed message from `sock`, and decode it as an instance of the class `kind`.
 
     Raises OSError or EOFError if the connection fails, and MalformedMessage if the message is invalid.

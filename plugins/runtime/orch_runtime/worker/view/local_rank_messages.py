@@ -5,7 +5,7 @@ import pickle
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import GlobalStep, Step
@@ -83,7 +83,7 @@ class Released:
     """A message that a failed worker's processes may exit, because all have written their last checkpoint files."""
 
 
-Order: TypeAlias = ClusterUpdate | Opened | Closed | Follow | Unfollow | Failing | Released
+type Order = ClusterUpdate | Opened | Closed | Follow | Unfollow | Failing | Released
 
 # ---------------------------------------------------------------- from the other ranks to rank 0
 
@@ -140,9 +140,7 @@ class Drained:
     """A report to local rank 0 that a process has finished writing checkpoints after an exception in the script."""
 
 
-Report: TypeAlias = (
-    DeviceStalled | Lost | Received | FeedEnded | StatusFields | Terminated | Failure | Failing | Drained
-)
+type Report = DeviceStalled | Lost | Received | FeedEnded | StatusFields | Terminated | Failure | Failing | Drained
 
 
 def read_messages(channel: Connection, handle: Callable[[Any], None], ended: Callable[[], None] = lambda: None) -> None:
@@ -152,7 +150,7 @@ def read_messages(channel: Connection, handle: Callable[[Any], None], ended: Cal
     def read() -> None:
         try:
             data = channel.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             loop.remove_reader(channel.fileno())
             ended()
         else:

@@ -17,7 +17,7 @@ number of members.
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
@@ -44,7 +44,7 @@ from orch_runtime.worker.view.local_rank_messages import Closed, ClusterUpdate, 
 NEXT_TASK = "the next task"
 FORWARDED = ("unsaved", "unwritten", "warnings", "writes_frozen")  # the fields of `ScriptStatus` that any rank may set
 
-PlanKey: TypeAlias = tuple[ViewNumber, bool]  # a worker that finishes alone reuses its view's number
+type PlanKey = tuple[ViewNumber, bool]  # a worker that finishes alone reuses its view's number
 
 
 class FirstRankBridge(ControlBridge):

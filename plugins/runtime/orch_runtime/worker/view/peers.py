@@ -94,8 +94,8 @@ class _ViewLinks:
     dialled: dict[WorkerId, socket.socket] = field(default_factory=dict)
     arrived: dict[WorkerId, tuple[socket.socket, Neighbour | None]] = field(default_factory=dict)
     # by neighbour: the encoded waves that wait to be sent, each with whether it is the last
-    waves: dict[WorkerId, "asyncio.Queue[tuple[bytes, bool]]"] = field(default_factory=dict)
-    tasks: set["asyncio.Task[None]"] = field(default_factory=set)
+    waves: dict[WorkerId, asyncio.Queue[tuple[bytes, bool]]] = field(default_factory=dict)
+    tasks: set[asyncio.Task[None]] = field(default_factory=set)
     group: tuple[Plan, PeerGroup] | None = None
 
 
@@ -426,7 +426,7 @@ class Peers:
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
                 pause_s = LOOK_UP_AGAIN_S
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 late_s = 0.0 if is_accepted else max(0.0, time.monotonic() - due)
                 timeout_s = min(links.CONNECT_S + 2 * late_s, SLOW_PEER_S)
                 pause_s = REDIAL_S

@@ -14,6 +14,8 @@ parts must come from the same step. So sending begins only when every process ha
 allocated the memory for its copy.
 """
 
+from __future__ import annotations
+
 import json
 import logging
 import select
@@ -97,7 +99,7 @@ class StateSender:
             return bool(self._living())
         return self.in_use or any(feed.has_begun for feed in self._living())
 
-    def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
+    def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
         """Start sending to the joiners that are waiting to catch up, at the beginning of `step`.
 
         A joiner without a training state gets the one that `snapshot()` returns. A joiner that lacks only the previous
@@ -115,18 +117,18 @@ class StateSender:
             for feed in self._on_all_ranks([feed for feed in ready if feed.prepare(snapshot, confirms=True)]):
                 feed.begin(step, snapshot, results)
 
-    def _share_drops(self, waiting: "list[_Feed]") -> None:
+    def _share_drops(self, waiting: list[_Feed]) -> None:
         attempts = self._ranks.combined("counting drops", self._drops.attempts, lambda sets: set.union(*sets))
         with self._lock:
             self._drops.attempts = attempts
             for feed in waiting:
                 self._dismiss_if_outpaced(feed)
 
-    def _dismiss_if_outpaced(self, feed: "_Feed") -> None:
+    def _dismiss_if_outpaced(self, feed: _Feed) -> None:
         if self._drops.outpaced(feed.joiner_id):
             feed.dismiss()
 
-    def _on_all_ranks(self, feeds: "list[_Feed]") -> "list[_Feed]":
+    def _on_all_ranks(self, feeds: list[_Feed]) -> list[_Feed]:
         attempts = {feed.attempt for feed in feeds}
         common = self._ranks.combined("serving joiners", attempts, lambda sets: set.intersection(*sets))
         return [feed for feed in feeds if feed.attempt in common]
@@ -152,7 +154,7 @@ class StateSender:
         with self._lock:
             self._drops.forget(members)
 
-    def _living(self) -> "list[_Feed]":
+    def _living(self) -> list[_Feed]:
         if not self._feeds:
             return []
         with self._lock:
@@ -203,7 +205,7 @@ class _Feed:
             self._is_dismissed = True
             self._request(self._send_outpaced)
 
-    def prepare(self, snapshot: "Callable[[], Snapshot] | None", *, confirms: bool = False) -> bool:
+    def prepare(self, snapshot: Callable[[], Snapshot] | None, *, confirms: bool = False) -> bool:
         """Return whether sending to the joiner can begin in this step, and start any preparation that is missing.
 
         The sending thread prepares by finding the frozen weights that the joiner already has, and by allocating a
@@ -227,7 +229,7 @@ class _Feed:
             self._frozen.confirm(packed)
         return self._has_room(room_for([*self._frozen.others(packed).values()]))
 
-    def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
+    def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
         """Queue the state or results that the joiner needs to catch up from `step`.
 
         The connection is closed if this member cannot supply what the joiner lacks.
