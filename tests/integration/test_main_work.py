@@ -170,12 +170,11 @@ def test_a_job_finishes_and_then_fails_if_the_interrupted_code_is_unsafe_to_repe
     assert torch.load(tmp_path / "before.pt") == 4
 
 
-def test_the_resume_of_a_job_that_was_stopped_without_its_main_worker_makes_up_for_the_missed_code(tmp_path):
-    parts = {
-        "setup": "if os.environ['ORCH_WORKER'] == 'w0.2': signal.pause()",
-        "after_epoch": SAVE.format("await_checkpoint(); die(8)"),
-    }
-    with start(tmp_path, "--checkpoint-every", "3", **parts) as job:
+@pytest.mark.parametrize("case", ["to a checkpoint", "to the first step"])
+def test_the_resume_of_a_job_that_was_stopped_without_its_main_worker_makes_up_for_the_missed_code(tmp_path, case):
+    kill, options = RETURNS[case]
+    parts = {"setup": "if os.environ['ORCH_WORKER'] == 'w0.2': signal.pause()", "after_epoch": SAVE.format(kill)}
+    with start(tmp_path, *options, **parts) as job:
         job.until("the pause", lambda: "training waits for a new w0" in job.output() or None)
         job.orch("stop")
         assert job.finish().summary["status"] == "stopped"

@@ -75,6 +75,13 @@ def test_any_other_job_without_an_earlier_checkpoint_trains_on_and_is_going_to_f
     assert "log.csv" in state.deferred_failure.message
 
 
+@pytest.mark.parametrize(("trained_s", "begins_anew"), [(YOUNG_S - 1, True), (YOUNG_S, False)])
+def test_a_resumed_job_begins_anew_if_the_earlier_run_has_missed_the_code_soon_after_step_0(trained_s, begins_anew):
+    state = report(changed(saved(A, B, names=(AT_150,)), resumed_at=150), missed(trained_s=trained_s))
+    assert [rollback.step for rollback in state.rollbacks] == [0] * begins_anew
+    assert (state.deferred_failure is None) == begins_anew
+
+
 def test_code_that_has_changed_its_own_input_is_not_repeated():
     state = report(saved(A, B), missed(obstacle_step=100, obstacle="it has moved data.csv"))
     assert state.rollbacks == ()

@@ -4,6 +4,7 @@ import gc
 import io
 import itertools
 import sys
+from types import SimpleNamespace
 
 import pytest
 from tqdm import tqdm
@@ -108,3 +109,11 @@ def test_a_variable_can_be_read_and_set_from_a_function_in_which_a_comprehension
     )
     assert script["train"]() == ({"count": 1}, 5)
     assert script["count"] == (1 if is_own else 5)
+
+
+@pytest.mark.parametrize(("line", "found"), [("pass", "local"), ("sys.best", "local"), ("global best; best", "global")])
+def test_a_global_hides_a_callers_variable_only_if_the_code_on_the_way_uses_it(line, found):
+    script = {"frames": frame_variables, "sys": SimpleNamespace(best=0, _getframe=sys._getframe), "best": "global"}
+    exec(f"def train():\n {line}\n return frames.find(sys._getframe(), ['best'])", script)
+    exec("def main():\n best = 'local'\n return train()", script)
+    assert script["main"]() == {"best": found}

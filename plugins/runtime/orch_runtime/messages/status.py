@@ -68,6 +68,7 @@ class MissedWork:
     files: str  # the files that only the main worker writes, as text for a message
     obstacle_step: int = -1
     obstacle: str = ""  # why the code that follows `obstacle_step` steps must not run again; "" if all code may
+    trained_s: float | None = None  # from step 0 to that code, if one run, perhaps an earlier one, has covered both
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,8 @@ def _obstacle(cluster_state: ClusterState, work: MissedWork, checkpoint: str, wa
     awaits_first_checkpoint = bool(job.checkpoint) and not cluster_state.named_checkpoints
     is_young = wall - (cluster_state.first_step_at or wall) < YOUNG_S
     has_resumed = bool(cluster_state.resumed_at) or any(step_and_view(name)[0] for name in job.resume)
-    may_begin_anew = not has_resumed and (awaits_first_checkpoint or is_young)
+    was_young = work.trained_s is not None and work.trained_s < YOUNG_S  # when the code was missed
+    may_begin_anew = was_young if has_resumed else awaits_first_checkpoint or is_young
     if not (checkpoint or may_begin_anew):
         return "there is no checkpoint from before it"
     if work.obstacle and work.obstacle_step >= step_and_view(checkpoint)[0]:
@@ -63,7 +64,8 @@ def _obstacle(cluster_state: ClusterState, work: MissedWork, checkpoint: str, wa
 def _fail_at_end(cluster_state: ClusterState, main: WorkerId, work: MissedWork, why: str, wall: float) -> ClusterState:
     message = (
         f"{REPEATS_WORK}, after step {work.step}, and {why}. So what it saves or logs there may be missing from "
-        f"{work.files or 'its files'}. The weights are not affected: `orch checkpoint export` has them"
+        f"its files{f', such as {work.files}' if work.files else ''}, and a resume does not write it. The weights are "
+        f"not affected: `orch checkpoint export` has them"
     )
     failed = replace(cluster_state, deferred_failure=Failure(main, "exit", message, exit_code=1, at=wall))
     return failed.with_event(wall, EventKind.INCOMPLETE, f"training continues, but the job will fail: {message}")

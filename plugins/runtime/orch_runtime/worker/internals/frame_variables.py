@@ -92,17 +92,28 @@ def assign(frame: FrameType, values: Mapping[str, Any]) -> None:
 def scope_of(frame: FrameType, name: str) -> FrameType | dict[str, Any]:
     """Return the frame or globals dict that holds the variable `name`, searching `frame` and then its callers.
 
-    If none has the variable, return the globals of `frame`.
+    A global that the code on the way does not use hides no variable of a function further out. If no frame has the
+    variable, return the globals of `frame`.
     """
+    unused = None
     for caller in callers(frame):
         code = caller.f_code
         if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars) and name in _own_variables(code):
-            return caller
-        if name in caller.f_globals:
-            return caller.f_globals
+            return caller if unused is None or caller.f_globals is unused else unused
+        if name in caller.f_globals and unused is None:
+            if name in code.co_names and name in _used_globals(code):
+                return caller.f_globals
+            unused = caller.f_globals
         if code.co_name == "<module>":
             break  # the frames further out are orch's
-    return frame.f_globals
+    return frame.f_globals if unused is None else unused
+
+
+@functools.cache
+def _used_globals(code: CodeType) -> frozenset[str]:
+    """Return the names of the global variables that `code` reads or writes."""
+    instructions = dis.get_instructions(code)
+    return frozenset(one.argval for one in instructions if one.opname.endswith(("_GLOBAL", "_NAME")))
 
 
 @functools.cache

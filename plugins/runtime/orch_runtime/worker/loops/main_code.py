@@ -166,7 +166,8 @@ class MainCode:
         # A checkpoint of the same step may follow the code after a loop over batches.
         latest = point.step - (point.place == Place.AFTER_BATCHES)
         files = self._outputs.main_only_files(unwatched=False)
-        work = MissedWork(GlobalStep(point.step), latest, files, reached.obstacle_step, reached.obstacle)
+        trained_s = None if reached.began_at is None else reached.at - reached.began_at
+        work = MissedWork(GlobalStep(point.step), latest, files, reached.obstacle_step, reached.obstacle, trained_s)
         self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint", paused=True)
         self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
         self._bridge.clear_activity()

@@ -28,12 +28,14 @@ class Reached(NamedTuple):
         point: The worker has completed all code before this point.
         at: The Unix time of the record.
         obstacle: The reason why the code at `obstacle_step` gives other files if it runs again, or "" if none does.
+        began_at: The Unix time at which this run was at step 0, or None if it has continued from a checkpoint.
     """
 
     point: Point = BEFORE_TRAINING
     at: float = 0.0
     obstacle_step: int = -1
     obstacle: str = ""
+    began_at: float | None = None
 
 
 class MainProgress:
@@ -54,6 +56,7 @@ class MainProgress:
         self.earlier = next(filter(None, map(self.of_run, reversed(runs))), Reached())
         self.is_frozen = False
         self._newest = self.earlier
+        self._began_at = (self.of_run(self.run) or Reached()).began_at
         self._read = set[str]()  # since the last point, like `_written`
         self._written = set[str]()
         self._older = set[str]()  # written before the last point
@@ -70,14 +73,17 @@ class MainProgress:
 
     def reach(self, point: Point) -> None:
         """Record that all code before `point` is complete."""
-        _, _, obstacle_step, obstacle = self._newest
+        now = time.time()
+        if point.step == 0:
+            self._began_at = now
+        obstacle_step, obstacle = self._newest.obstacle_step, self._newest.obstacle
         if obstacle_step > point.step:  # the job has returned to a checkpoint from before that code
             obstacle_step, obstacle = -1, ""
         self._read.clear()
         if len(self._older) < PATHS_KEPT:
             self._older |= self._written
         self._written.clear()
-        self._write(Reached(point, time.time(), obstacle_step, obstacle))
+        self._write(Reached(point, now, obstacle_step, obstacle, self._began_at))
 
     def freeze(self, reached: Reached) -> None:
         """Make `reached`, the record of a main worker that has left code incomplete, this run's lasting record."""
