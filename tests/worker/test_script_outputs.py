@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import time
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -878,8 +877,8 @@ def test_a_call_of_run_once_that_another_worker_repeats_leaves_one_row(job):
         with job.worker(slot, is_adapted=False, is_killed=True) as outputs:
             job.step, job.is_training = call, True
             outputs.advance()
-            with outputs.for_job():
-                outputs.repeatable(partial(append, "log", row), call)()
+            with outputs.for_job(), outputs.attempt("once", call):
+                append("log", row)
     assert read("log") == "3\n7\n"
 
 
@@ -1074,6 +1073,7 @@ def cut_off_save(path):
 
 
 def test_a_new_main_worker_undoes_a_save_that_was_cut_off(trained):
+    torch.save(["trained", torch.zeros(1 << 16)], "out/model.pt")
     os.chmod("out/model.pt", 0o640)
     for name in ("model", "next"):
         with trained.worker(is_killed=True):
@@ -1083,7 +1083,18 @@ def test_a_new_main_worker_undoes_a_save_that_was_cut_off(trained):
         with trained.worker():
             assert sorted(os.listdir("out")) == ["log", "model.pt"]
             trained.train()
-        assert torch.load("out/model.pt") == "trained"
+        assert torch.load("out/model.pt")[0] == "trained"
+
+
+def test_a_new_main_worker_restores_a_small_file_that_was_left_empty(trained):
+    Path("out/results.json").write_text("{}")
+    os.chmod("out/results.json", 0o600)
+    with trained.worker(is_killed=True):
+        trained.train()
+        open("out/results.json", "w").close()
+    with trained.worker():
+        trained.train()
+    assert (read("out/results.json"), os.stat("out/results.json").st_mode & 0o777) == ("{}", 0o600)
 
 
 @pytest.mark.parametrize("save", ["torch.save('newer', 'out/model.pt')", "Path('out/model.pt').write_text('newer')"])

@@ -30,6 +30,12 @@ def test_a_stopped_and_resumed_job_writes_the_same_files_as_plain_lightning(tmp_
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))
 
 
+def test_a_row_that_the_main_worker_has_written_just_before_its_death_is_not_written_again(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, ASKS="decorator", DIES_AFTER_ROW="1")
+    assert (ended.code, (tmp_path / "died-after-row").exists()) == (0, True), ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))
+
+
 @pytest.mark.parametrize("asks", ["trainer", "variable"])
 def test_validation_is_not_split_among_workers_if_a_helper_of_the_step_checks_the_rank(tmp_path, asks):
     ended = run_project(tmp_path, SCRIPT, ASKS=asks)

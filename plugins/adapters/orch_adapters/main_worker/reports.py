@@ -3,7 +3,7 @@
 import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from orch_adapters import object_changes
@@ -55,18 +55,24 @@ class MissedReports:
             yield False
             return
         duty = self.record(report, names)
-        with self._session.outputs.for_job(on_all_workers=True):
-            yield not self._journal.was_ever_completed(duty)
+        is_new = not self._journal.was_ever_completed(duty)
+        with self._delivery(duty, is_new=is_new):
+            yield is_new
         if self._session.is_main:
             self._journal.complete(duty)
+
+    @contextmanager
+    def _delivery(self, duty: Duty, *, is_new: bool) -> Iterator[None]:
+        """Return the context for sending a report. It first removes the rows of a sender that died in that report."""
+        outputs = self._session.outputs
+        writes = is_new and self._session.is_main
+        with outputs.for_job(on_all_workers=True), outputs.attempt("report", duty) if writes else nullcontext():
+            yield
 
     def record(self, report: Any, names: Iterable[object] = ()) -> Duty:
         """Keep a report for an experiment tracker, in case the main worker (rank 0) dies before sending it.
 
         Return the identifier under which the main worker marks the report as sent.
-
-        Adapters of release 0.1.1 call this method directly, and not through :meth:`sending`. With them, a replacement
-        worker may send a step's reports a second time.
         """
         self.catch_up()
         is_before_passes = self._session.is_before_exchange
@@ -100,7 +106,7 @@ class MissedReports:
         is_unknown = self._session.resumed_at and self._journal.passed < 0  # these may be other trackers
         if has_arrived and self._session.is_main and not is_unknown:
             for duty, report in [pending for pending in self._reports if self._journal.is_missing(pending[0])]:
-                with self._session.outputs.for_job(on_all_workers=True):
+                with self._delivery(duty, is_new=True):
                     self.deliver(report)
                 self._journal.complete(duty)
 

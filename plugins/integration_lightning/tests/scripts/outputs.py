@@ -1,6 +1,7 @@
 """A script that writes rows in validation steps, at epochs' ends and for predictions. STOP_AT stops its job."""
 
 import os
+import signal
 from pathlib import Path
 
 import lightning
@@ -63,6 +64,19 @@ class Writer(BasePredictionWriter):
         torch.save(torch.cat(predictions), f"out/predictions_{trainer.global_rank}.pt")
 
 
+class MortalLogger(CSVLogger):
+    """With DIES_AFTER_ROW, the main worker is killed when the row of step 20 is on the disk."""
+
+    def is_due(self):
+        return self._experiment is not None and trainer.global_step == 21
+
+    def save(self):
+        super().save()
+        if os.environ.get("DIES_AFTER_ROW") and self.is_due() and not Path("died-after-row").exists():
+            Path("died-after-row").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
 def stop_job():
     from orch_testing.polling import wait_until
 
@@ -75,7 +89,7 @@ os.makedirs("out", exist_ok=True)
 model, loader = Model(), DataLoader(torch.randn(64, 4), 4)
 trainer = lightning.Trainer(
     max_epochs=3,
-    logger=CSVLogger("out"),
+    logger=MortalLogger("out"),
     callbacks=[Writer("epoch"), ModelCheckpoint("out/saved", save_top_k=-1, save_last=True)],
     num_sanity_val_steps=0,
     log_every_n_steps=1,

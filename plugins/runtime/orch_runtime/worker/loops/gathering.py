@@ -89,7 +89,7 @@ class Gathering:
         """
         is_first = not self._loops.context.mesh.ranks.rank
         if self._loops.waits_for_others("run.once()"):
-            attempt = self._outputs.repeatable(act, self._steps.next_step)
+            attempt = self._outputs.attempt("once", self._steps.next_step)(act)
             return self.map(lambda _: self._sync_local_ranks(attempt() if is_first else None), [None])[0]
         self._loops.context.main_code.note_due()
         return self._sync_local_ranks(act() if self._is_main and is_first else None)

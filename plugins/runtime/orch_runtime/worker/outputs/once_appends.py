@@ -1,4 +1,4 @@
-"""The removal of the rows that a worker has appended in ``run.once`` before it died, so that the call can run again."""
+"""The removal of the rows that a dead worker has appended in ``run.once`` or a report, so that it can run again."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from orch_runtime.worker.outputs.open_writers import size_of
 
 
 class OnceAppends:
-    """A record of the logs' sizes before the call of ``run.once`` that is named `call`. All workers share its `file`.
+    """A record of the logs' sizes before the call that is named `call`. All workers share its `file`.
 
     Only one worker at a time makes a call, and a second one makes it only after the first has left the job.
     """

@@ -77,7 +77,7 @@ class ScriptOutputs:
         self.is_fast_forwarding = position.is_fast_forwarding
         self._is_watching = False
         self._last_event: FileEvent | None = None  # of the script's thread, since the last point of the loop
-        self._once: OnceAppends | None = None  # while this worker makes a call of `run.once`
+        self._once: OnceAppends | None = None  # within `attempt`
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
         self._writers = OpenWriters()
@@ -323,25 +323,23 @@ class ScriptOutputs:
         if self._is_watching and not self._is_in_setup and isinstance(path, str | os.PathLike):
             self._subprocesses.restore_folder(os.path.realpath(path))
 
-    def repeatable[T](self, act: Callable[[], T], call: int) -> Callable[[], T]:
-        """Wrap the function of a ``run.once``, so that a second attempt does not double the rows of the first.
+    @contextmanager
+    def attempt(self, kind: str, call: object) -> Iterator[None]:
+        """Return a context for code that another worker repeats if this one dies, without doubling its log rows.
 
-        `call` is a number that tells this call from all others of the present workers, and is equal on all of them.
+        `kind` names a sequence of such calls, which one worker at a time makes. `call` tells this call from all others
+        of that kind and of the present workers, and is equal on all of them.
         """
-        if not self._is_watching:
-            return act
-
-        def attempt() -> T:
-            name = f"{self._setting.started_at} {self._setting.generation} {call}"
-            self._once = OnceAppends(self._folder / "once", name)
-            with unobserved():
-                self._once.undo()
-            try:
-                return act()
-            finally:
-                self._once = None
-
-        return attempt
+        if not self._is_watching or self._once is not None:
+            yield
+            return
+        self._once = OnceAppends(self._folder / kind, f"{self._setting.started_at} {self._setting.generation} {call}")
+        with unobserved():
+            self._once.undo()
+        try:
+            yield
+        finally:
+            self._once = None
 
     def advance(self) -> None:
         """Flush the script's open log files, and restore any output files that orch has backed up to protect them.
