@@ -40,13 +40,22 @@ def _is_in_site(path: str) -> bool:
 def _library_paths(*search_path: str) -> tuple[str, ...]:
     """Return the paths of the standard library, of orch, and of libraries installed with `pip install --target`.
 
-    Those libraries are looked for in the folders that `search_path` lists.
+    Those libraries are looked for in the folders that `search_path` lists. Each path is given with and without its
+    symbolic links, because Python itself may be installed behind one.
     """
     paths = {os.path.dirname(os.__file__), *_FOLDERS}
     for folder in (folder for folder in search_path if not _is_in_site(folder)):
         with suppress(OSError):
-            for record in Path(folder).glob("*.dist-info/RECORD"):
-                lines = record.read_text("utf-8", errors="replace").splitlines()
-                names = {line.partition(",")[0].partition("/")[0] for line in lines} - {"", ".", ".."}
-                paths |= {os.path.join(folder, name) for name in (*names, record.parent.name)}
-    return tuple(f"{os.path.realpath(path)}/" for path in paths)
+            # This runs within imports, so it cannot use `Path.glob`, which itself imports a module lazily.
+            for metadata in (name for name in os.listdir(folder or ".") if name.endswith(".dist-info")):
+                paths.update(os.path.join(folder, name) for name in _installed_names(Path(folder, metadata)))
+    return tuple({f"{spell(path)}/" for path in paths for spell in (os.path.abspath, os.path.realpath)})
+
+
+def _installed_names(metadata: Path) -> set[str]:
+    """Return the top-level files and folders of the distribution that the folder `metadata` describes."""
+    try:
+        lines = (metadata / "RECORD").read_text("utf-8", errors="replace").splitlines()
+    except OSError:
+        return set()
+    return {metadata.name, *(line.partition(",")[0].partition("/")[0] for line in lines)} - {"", ".", ".."}

@@ -137,8 +137,6 @@ def _exit_script(control: Control, session: Session, flush: Callable[[], None]) 
     session.settle()
     _conclude(session.setting, control, 0)
     flush()
-    weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # removes this process's temporary folders
-    multiprocessing.util._exit_function()  # type: ignore[attr-defined]  # ends its child processes
     _end_now([0])
 
 
@@ -375,8 +373,11 @@ _ends: list[socket.socket] = []
 def _end_now(codes: list[int]) -> None:
     """Flush the output and exit at once, skipping the C++ destructors of threaded libraries, which may hang.
 
-    This is the last exit handler to run.
+    This is the last exit handler to run, so it calls those that Python's own modules have registered before it.
     """
+    weakref.finalize._exitfunc()  # type: ignore[attr-defined]  # removes this process's temporary folders
+    multiprocessing.util._exit_function()  # type: ignore[attr-defined]  # ends child processes, and removes semaphores
+    logging.shutdown()  # flushes handlers that buffer their records
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

@@ -23,14 +23,17 @@ import io
 import linecache
 import marshal
 import multiprocessing.spawn
+import multiprocessing.util
 import os
+import pickle
 import pkgutil
 import sys
+import tempfile
 import threading
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from importlib import machinery
 from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
@@ -59,6 +62,11 @@ PATCH = Patch(
 )
 
 CLOCK_REALTIME_COARSE = 5  # the clock from which Linux takes the times of files
+FORK_SERVER = "ignore"  # the process name with which `multiprocessing` asks for the data of its fork server
+FORK_SERVER_MAIN = """
+__import__("pickle").loads({project!a})
+globals().update(__import__("runpy").run_path({script!a}, run_name=__name__))
+"""
 NUMBA_CONFIG = "numba.core.config"
 INIT = "__init__.py"
 
@@ -232,6 +240,21 @@ def _separate_caches() -> None:
         PATCH.set(config, "CACHE_DIR", os.path.join(_project.caches, "numba"))
 
 
+def _preparation_data(original: Callable[[str], dict[str, Any]], name: str) -> dict[str, Any]:
+    """Return what `multiprocessing` tells a new process, so that it imports the same code as this one.
+
+    A fork server gets only the script's path, and imports it before any child exists. So it is given a file that pins
+    the code first.
+    """
+    data = original(name) | {"orch_code": _project}
+    if name == FORK_SERVER and (script := data.get("init_main_from_path")):
+        folder = multiprocessing.util.get_temp_dir()
+        descriptor, data["init_main_from_path"] = tempfile.mkstemp(".py", dir=folder)
+        with open(descriptor, "w") as file:
+            file.write(FORK_SERVER_MAIN.format(project=pickle.dumps(_project), script=script))
+    return data
+
+
 def _patch() -> None:
     imports = ImportHooks()
     imports.after("numba", _separate_caches)
@@ -242,7 +265,7 @@ def _patch() -> None:
         PATCH.set(module, "open_code", _open_stored)
     PATCH.set(SourceFileLoader, "get_code", _stored_code)
     PATCH.set(linecache, "updatecache", _stored_lines)
-    PATCH.wrap(multiprocessing.spawn, "get_preparation_data", lambda get, name: {**get(name), "orch_code": _project})
+    PATCH.wrap(multiprocessing.spawn, "get_preparation_data", _preparation_data)
     # The default hooks are written in C, and read source lines from the disk.
     if sys.excepthook is sys.__excepthook__:
         PATCH.set(sys, "excepthook", traceback.print_exception)
