@@ -113,7 +113,9 @@ def _locked(path: Path) -> Iterator[int]:
 
 
 def _write(target: Path, obj: Any, mark: str = "") -> None:
-    real = Path(os.path.realpath(target))  # like `torch.save`, write through a symbolic link
+    # Like `torch.save`, write through a symbolic link. Only a link to a read-only file is replaced, as in `orch check`.
+    is_read_only = target.exists() and not os.access(target, os.W_OK)
+    real = target if is_read_only else Path(os.path.realpath(target))
     temporary = real.with_name(f".{real.name}.{mark}orch-tmp")
     try:
         write_atomically(real, lambda file: torch.save(obj, file, whole_tensors.pickle_module()), temporary=temporary)
