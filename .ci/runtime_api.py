@@ -35,7 +35,8 @@ def problems(plugins: Path) -> Iterator[str]:
 def _exports(path: Path) -> set[str]:
     """Return the names that a module imports without using them."""
     tree = ast.parse(path.read_bytes())
-    imported = {one.asname or one.name for node in tree.body if isinstance(node, ast.ImportFrom) for one in node.names}
+    imports = [node for node in tree.body if isinstance(node, ast.ImportFrom) and node.module != "__future__"]
+    imported = {one.asname or one.name for node in imports for one in node.names}
     return imported - {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
 
 

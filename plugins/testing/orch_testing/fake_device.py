@@ -67,6 +67,8 @@ class Event:
 class Queue:
     """A simulated device stream. `seen` records how much of each other stream's work this stream has waited for."""
 
+    stream_id = device_index = device_type = 0  # FSDP passes these to an operator that does nothing
+
     def __init__(self, priority: int = 0) -> None:
         self.done = 0
         self.seen: dict[Queue, int] = {}

@@ -54,6 +54,7 @@ class Group(dist.ProcessGroup):  # type: ignore[misc]
         self.on_host = gloo(store, rank, size, timeout)
         for kind in ("cpu", fake_device.NAME):  # a group keeps its name in its backends
             self._register_backend(torch.device(kind), self.BackendType.CUSTOM, self.on_host)
+        self._set_default_backend(self.BackendType.CUSTOM)
 
     allreduce = _collective("allreduce")
     broadcast = _collective("broadcast")

@@ -30,6 +30,7 @@ def variables(scratch: Path) -> dict[str, str]:
     return {
         "WANDB_MODE": "disabled",
         "MLFLOW_TRACKING_URI": (scratch / "mlruns").as_uri(),
+        "MLFLOW_ALLOW_FILE_STORE": "true",
         "MLFLOW_DISABLE_TELEMETRY": "true",
         "COMET_MODE": "OFFLINE",
         "COMET_START_ONLINE": "0",

@@ -7,6 +7,7 @@ exception to torchrun's error file, so that the job can report it even if the sc
 import atexit
 import contextlib
 import functools
+import gc
 import os
 import signal
 import sys
@@ -58,6 +59,7 @@ def _run_rank(order: RankOrder) -> None:
     path = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []
     atexit.register(_limit_shutdown, failed)  # the first one that is registered is the last one that runs
+    atexit.register(gc.unfreeze)  # Triton would report the objects that the fork server has frozen as leaks
     with plugins.exporting_if_possible(job.spec, worker, "worker") as flush_telemetry:
         _install_hooks(order, job, flush_telemetry)
         try:
