@@ -37,7 +37,6 @@ jobs:
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: mamba-org/setup-micromamba@v2
       - run: make ${{ matrix.targets }} ARGS=--require-features
       - if: always()
         uses: actions/upload-artifact@v4
@@ -82,6 +81,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
+      - run: micromamba create --yes --prefix /opt/python3.15 --channel conda-forge python=3.15 pip
+      - run: ln -s /opt/python3.15/bin/python3.15 /usr/local/bin
       - run: make compat
       - if: always()
         uses: actions/upload-artifact@v4
