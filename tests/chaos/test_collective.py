@@ -27,7 +27,7 @@ def test_kills_in_collectives_do_not_change_weights(tmp_path, workers, device, k
             job.wait_out(victim)
         job.wait_settled(workers)
         job.wait_step(job.wait_step(1)["step"] + 10)
-        job.orch("stop")
+        job.orch("stop", "--finish")
         ended = job.finish()
     assert (ended.code, ended.leftovers) == (0, ()), ended.output[-4000:]
     summary = ended.summary

@@ -46,10 +46,10 @@ def test_a_job_resumes_exactly_from_moved_checkpoints_and_stores_its_frozen_weig
 
 
 @pytest.mark.clock
-def test_after_sigterm_the_script_saves_its_model_without_waiting_for_a_slow_hash_of_the_weights(tmp_path):
+def test_after_sigterm_the_job_saves_and_ends_without_waiting_for_a_slow_hash_of_the_weights(tmp_path):
     with LiveJob(tmp_path, SCRIPT.with_name("slow_hash.py"), workers=2, shards=2) as job:
         job.wait_step(5)
         job.process.terminate()
         ended = job.finish()
-    assert (tmp_path / "model.pt").exists(), ended.output[-3000:]
+    assert f"saved: step {ended.summary['steps']}\n" in ended.output, ended.output[-3000:]
     assert (ended.summary["status"], ended.summary["weights_sha256"]) == ("interrupted", None)

@@ -23,6 +23,16 @@ DEATHS = "DEATHS"  # rank@step, separated by commas
 ALARMS = ("begins anew", "is left out", "cannot be sent", "may differ", "are not split")
 
 
+def stop_from_outside() -> None:
+    """In a worker of a job that a test has started: run `orch stop`, and wait until this worker has heard of it."""
+    from orch_runtime.api.training import adapter_session  # a script under torchrun needs no orch
+
+    bridge = adapter_session()._session._bridge
+    if not bridge.news.is_stopped:
+        subprocess.run([sys.executable, "-m", "orch_core.cli.main", "stop", "--job", "live"], check=True)
+        bridge.wait_until(lambda: bridge.news.is_stopped)
+
+
 def die_at(step: int) -> None:
     """Kill this worker, once, if DEATHS names its rank and this step."""
     death = f"{os.environ.get('RANK')}@{step}"

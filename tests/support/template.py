@@ -92,7 +92,6 @@ def run(command: Sequence[str]) -> NoReturn:
         pinned = {name: os.environ.pop(name) for name in CODE_VARIABLES if name in os.environ}  # not meant for Python
         program = script_loader.program(words)
         os.environ.update(pinned)
-        sys.modules["__main__"].__annotations__ = {}
         if safe:
             del sys.path[0]
         program()

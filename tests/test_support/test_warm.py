@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from orch_runtime.api.host import pidfd_open
 from orch_testing import netns
 from orch_testing.die_with_parent import end_with_parent
 from orch_testing.live import LiveJob
@@ -187,7 +188,7 @@ def test_the_template_ends_with_who_has_started_it(tmp_path: Path) -> None:
     script.write_text("")
     with subprocess.Popen([sys.executable, "-c", KILLED, str(script)], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
-        template = os.pidfd_open(int(process.stdout.readline()))
+        template = pidfd_open(int(process.stdout.readline()))
         process.kill()
     assert has_ended(template)
 
@@ -199,7 +200,7 @@ def test_the_template_of_a_job_ends_with_its_agent(tmp_path: Path) -> None:
         job.wait_members(1)
         assert job.process is not None
         names = {child.pid: child.cmdline() for child in psutil.Process(job.process.pid).children()}
-        (template,) = (os.pidfd_open(pid) for pid, words in names.items() if warm.NAME in words)
+        (template,) = (pidfd_open(pid) for pid, words in names.items() if warm.NAME in words)
         job.process.kill()
         assert has_ended(template)
 

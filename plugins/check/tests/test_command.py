@@ -118,12 +118,12 @@ def test_a_contrastive_loss_and_an_unkept_counter_are_found_and_only_the_first_c
 
 @pytest.mark.live
 @pytest.mark.parametrize("isolation", ["auto", pytest.param("none", marks=pytest.mark.thorough)])
-def test_saves_that_the_main_worker_misses_are_found_and_other_files_are_not_blamed(check, isolation):
-    report = check("--steps", "10", "--isolation", isolation, LOOP, "saves", "main-only")
+def test_saves_that_a_kill_prevents_are_found_and_other_files_are_not_blamed(check, isolation):
+    report = check("--steps", "10", "--isolation", isolation, LOOP, "saves", "main-only", "first-process")
     assert result(report) == (1, ["kill"])
     assert report["killed_after"] == report["saved_after"] + 1
-    assert "step-9.pt" in report["files"]
-    assert all(re.fullmatch(r"main-\d.pt is missing", one["detail"]) for one in report["findings"][0]["differences"])
+    assert {"step-9.pt", "main-9.pt"} <= {*report["files"]}
+    assert all(re.fullmatch(r"first-\d.pt is missing", one["detail"]) for one in report["findings"][0]["differences"])
 
 
 @pytest.mark.live

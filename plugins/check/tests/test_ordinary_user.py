@@ -148,5 +148,5 @@ def test_a_refused_save_is_named_although_pytorch_reports_no_path(top):
 @pytest.mark.parametrize("file_system", [pytest.param("tmpfs", marks=pytest.mark.thorough), "ramfs"])
 def test_a_sound_script_passes_with_all_stages(top, file_system):
     report = check(top, file_system, TRAINING)
-    assert (report["verdict"], report["files"]) == ("passed", ["runs/large.pt"]), report
+    assert (report["verdict"], report["files"]) == ("passed", ["runs/large.pt"]), json.dumps(report)
     assert {stage["status"] for stage in report["stages"].values()} == {"verified"}

@@ -76,9 +76,9 @@ def test_plugins_add_cards_and_pages_and_a_tab_recovers_when_the_server_returns(
             expect(page.locator("a.tile")).to_contain_text(TAG)
             tab.show("plugin_widgets")
             expect(page.locator(".bk-slider-title", has_text="Rows")).to_have_css("color", "rgb(132, 148, 167)")
-            stripe = page.locator(".panel-df tbody tr").first
-            expect(stripe).to_have_css("color", "rgb(230, 237, 243)")
-            expect(stripe).to_have_css("background-color", "rgba(255, 255, 255, 0.055)")
+            row = page.locator(".panel-df tbody tr").first
+            expect(row).to_have_css("color", "rgb(230, 237, 243)")
+            expect(row).to_have_css("background-color", "rgba(0, 0, 0, 0)")  # the dark page shows through
             assert page.evaluate("Bokeh.documents[0].get_model_by_name('own').background_fill_color") is None
             tab.show("plugin_costs")
             expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")

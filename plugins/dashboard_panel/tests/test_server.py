@@ -24,6 +24,7 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel import server
 from orch_dashboard_panel.process import DashboardProcess
+from orch_runtime.api.host import pidfd_open
 from orch_testing.polling import hang_limit, wait_until
 
 TOKEN = "0123456789abcdef"
@@ -198,7 +199,7 @@ def test_it_ends_with_who_has_started_it(folder: Path) -> None:
     )
     parent = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE)
     assert parent.stdout is not None
-    child = os.pidfd_open(int(parent.stdout.readline()))
+    child = pidfd_open(int(parent.stdout.readline()))
     parent.send_signal(signal.SIGKILL)
     parent.wait()
     parent.stdout.close()

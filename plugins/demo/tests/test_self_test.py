@@ -184,7 +184,7 @@ def test_a_part_that_hangs_is_reported_with_its_stacks_and_without_secrets(docto
     assert (code, outcomes_in(out)) == (1, {"loop": "hung", "lora": "skipped"}), out
     for text in (out, Path("orch-doctor.md").read_text()):
         assert "wait_for_the_driver" in text
-        assert "the token is ***" in text and "hf_0123456789" not in text
+        assert "the token is <secret:HF_TOKEN>" in text and "hf_0123456789" not in text
 
 
 @pytest.mark.live

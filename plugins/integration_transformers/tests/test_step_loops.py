@@ -96,7 +96,7 @@ def test_a_loop_in_an_installed_package_trains_correctly_even_if_every_worker_sa
     ("kind", "stop_at", "expected"),
     [
         ("second_iterator", 7, ["the iterator factors begins anew"]),
-        ("first_lines", 10, ["runs `record(epoch)` with the variables of the first", "appended to rows.jsonl again"]),
+        ("first_lines", 10, ["runs `record(epoch)` with the variables of the first"]),
     ],
 )
 def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path, kind, stop_at, expected):

@@ -70,6 +70,7 @@ def test_tracker_runs_that_were_deleted_or_reject_a_setting_are_replaced_once_wi
         variables = {f"WANDB_{kind}_DIR": str(tmp_path) for kind in ("CACHE", "CONFIG", "DATA")}
         variables |= {"WANDB_MODE": "online", "WANDB_BASE_URL": f"http://127.0.0.1:{server.server_port}"}
         variables |= {"WANDB_API_KEY": "0" * 40, "NETRC": str(tmp_path / "netrc"), preloads.VARIABLE: "wandb mlflow"}
+        variables["MLFLOW_TRACKING_URI"] = (tmp_path / "mlruns").as_uri()
         options = "--checkpoint-every=4"
         assert run_project(tmp_path, SCRIPT, options=options, RATE="0.1", **variables).code == 1
         server.deleted |= {run for run, name in server.runs.items() if name == "deleted"}

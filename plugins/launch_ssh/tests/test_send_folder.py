@@ -48,7 +48,7 @@ def test_first_and_later_hosts_run_the_version_with_which_the_job_started(tmp_pa
         job.orch("scale", "2")
         job.wait_for(lambda _: len([*project.glob(f".orch/{JOB}@*/{ARCHIVE}")]) == 3)
         job.wait_for(lambda status: len(members(status)) == 2)
-        job.orch("stop")
+        job.orch("stop", "--finish")
         job.wait_for(lambda status: status.get("summary"))
     assert {path.name: path.read_text() for path in project.glob(f".orch/{JOB}+*/result-*")} == {
         "result-1-True": "lr",

@@ -65,6 +65,7 @@ def test_a_rank_in_a_world_that_the_script_has_set_up_stays(monkeypatch):
 
 
 SPLITS = """
+    import multiprocessing
     import os
     import datasets
     from datasets.distributed import split_dataset_by_node
@@ -74,6 +75,7 @@ SPLITS = """
         def __iter__(self):
             yield from range(int(os.environ.get("RANK", "0")), 4)
 
+    multiprocessing.set_start_method("fork")  # no other process can import the class above
     rank = int(os.environ.get("RANK", "0"))
     table = datasets.Dataset.from_dict({"id": range(8)})
     for rows in (table, table.to_iterable_dataset(4)):

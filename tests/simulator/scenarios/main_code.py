@@ -229,9 +229,9 @@ def work_is_missed_while_an_update_waits_for_its_checkpoint(play: Play) -> None:
     play.expect("the update is done", is_updated)
 
 
-@_logs(until_s=2 * GIVE_UP_S, save_every_s=60.0)
+@_logs(until_s=3 * GIVE_UP_S, save_every_s=60.0)
 def the_leader_is_lost_for_good_when_missed_work_is_reported(play: Play) -> None:
-    """No answer can come, and the other member waits in a step for the main worker."""
+    """No answer can come. The other member waits in a step, so its own limit begins when the main worker gives up."""
     _kill_in_main_code(play, 8)
     _at_report(play, play.lose_leader_for_good)
     play.expect("the job fails", lambda: all(one.outcome is JobStatus.FAILED for one in play.simulation.agents))

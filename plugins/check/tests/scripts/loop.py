@@ -48,6 +48,8 @@ for _ in run.epochs(1 if has("short") else 5):
             run.save(f"step-{run.step}.pt", [model.state_dict(), optimizer.state_dict(), time.time()])
             if has("main-only") and run.is_main:
                 torch.save(model.state_dict(), f"main-{run.step}.pt")
+            if has("first-process") and os.environ.get("ORCH_WORKER", "w0.1") == "w0.1":
+                torch.save(model.state_dict(), f"first-{run.step}.pt")
         if has("break") and run.step % 3 == 0:
             break
 run.save("model.pt", model.state_dict())

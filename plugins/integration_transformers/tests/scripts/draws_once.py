@@ -1,7 +1,7 @@
 """An Accelerate script whose first main worker draws more random numbers in its set-up than any other worker.
 
 Its sampler uses every kind of generator, and shares one with the validation loader.
-With SAMPLER=plain it uses a RandomSampler instead. The script stops its job after the step STOP_AT.
+With SAMPLER=plain it uses a RandomSampler instead. Its job is stopped after the step STOP_AT.
 """
 
 import json
@@ -14,8 +14,7 @@ import torch
 from accelerate import Accelerator
 from torch.utils.data import DataLoader, RandomSampler, Sampler
 
-from orch_runtime.api.training import current
-from tests.support.frameworks import die_at
+from tests.support.frameworks import die_at, stop_from_outside
 
 
 class Shuffled(Sampler):
@@ -57,6 +56,6 @@ for _ in range(3):
         step += 1
         die_at(step)
         if str(step) == os.environ.get("STOP_AT"):
-            current().stop()
+            stop_from_outside()
 if accelerator.is_main_process:
     Path("result.json").write_text(json.dumps(model.weight.tolist()))

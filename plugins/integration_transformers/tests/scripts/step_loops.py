@@ -15,8 +15,7 @@ from accelerate import Accelerator
 from torch.utils.data import DataLoader
 from tqdm.auto import tqdm, trange
 
-from orch_runtime.api.training import current
-from tests.support.frameworks import die_at
+from tests.support.frameworks import die_at, stop_from_outside
 
 STEPS = int(sys.argv[2]) if sys.argv[2:] else 18
 
@@ -34,14 +33,14 @@ seen, scores, saves = [], [], []
 def compute(batch, step=None):
     loss = (model(batch) - 1).square().mean()
     if step is not None:
+        if os.environ.get("STOP_AT") == str(len(seen) + 1):
+            stop_from_outside()
         accelerator.backward(loss)
         optimizer.step()
         optimizer.zero_grad()
         schedulers[0].step()
         seen.append([step, *batch.flatten().tolist()])
         die_at(len(seen))
-        if os.environ.get("STOP_AT") == str(len(seen)):
-            current().stop()
     return loss.item()
 
 

@@ -30,7 +30,7 @@ SETTINGS = {
     "fsdp": {"fsdp": True, "fsdp_config": {"state_dict_type": "FULL_STATE_DICT"}},
     "shards": {"fsdp_config": {"state_dict_type": "SHARDED_STATE_DICT"}},
     "stream": {"accelerator_config": {"dispatch_batches": False}},
-    "workers": {"dataloader_num_workers": 1},
+    "workers": {"dataloader_num_workers": 1, "dataloader_multiprocessing_context": "fork"},
     "only-model": {"save_only_model": True, "save_total_limit": 1},
     "early": {"eval_strategy": "steps", "eval_steps": 1, "eval_on_start": True, "metric_for_best_model": "loss"},
     "impatient": {"eval_strategy": "steps", "eval_steps": 7, "eval_on_start": True, "metric_for_best_model": "loss"},
@@ -203,6 +203,8 @@ def make_trainer(model, stage):
 
 
 def train(trainer):
+    if {"fsdp", "reference"} <= FEATURES:  # TRL cannot update a reference model whose root stays gathered
+        trainer.ref_model.set_reshard_after_forward(True)
     if "used-early" in FEATURES:  # after this, ZeRO-3 keeps whole copies of the small weights
         with torch.no_grad():
             trainer.ref_model(TOKENS[:1])

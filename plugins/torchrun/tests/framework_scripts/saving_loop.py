@@ -30,7 +30,8 @@ if start := max((int(path.parent.name) for path in Path("own").glob("*/.metadata
     checkpoint.load(loaded := state(), checkpoint_id=f"own/{start}")
     set_state_dict(model, optimizer, **loaded)
 
-for step, batch in enumerate(torch.utils.data.DataLoader(data[start:], num_workers=1), start + 1):
+loader = torch.utils.data.DataLoader(data[start:], num_workers=1, multiprocessing_context="fork")
+for step, batch in enumerate(loader, start + 1):
     model(batch).sum().backward()
     optimizer.step()
     optimizer.zero_grad()
