@@ -4,10 +4,12 @@ An iterator cannot be rewound or copied. So code that reads one must run exactly
 repeat that code to check a result.
 """
 
+import ctypes
 import gc
 import itertools
 import operator
 import re
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from types import GeneratorType
@@ -16,6 +18,7 @@ from typing import Any
 from orch_adapters.variable_table import Kind, Path, Table
 
 BUILT_IN = ("builtins", "itertools")
+HIDES_INDICES = sys.version_info >= (3, 15)  # a loop over a list has no iterator, only an index on the frame's stack
 MAX_DEPTH = 6  # of iterators that wrap each other
 
 
@@ -84,9 +87,14 @@ def _mark(value: Any, depth: int) -> object:
     if isinstance(value, GeneratorType):
         if value.gi_running:
             raise _Running
-        position = value.gi_frame and value.gi_frame.f_lasti
+        position = value.gi_frame and value.gi_frame.f_lasti, _memory_of(value) if HIDES_INDICES else b""
     elif isinstance(value, itertools.count):
         position = repr(value)
     is_built_in = type(value).__module__ in BUILT_IN
     inner = gc.get_referents(value) if is_built_in else [*getattr(value, "__dict__", {}).values()]
     return position, is_built_in and operator.length_hint(value), [_mark(child, depth - 1) for child in inner]
+
+
+def _memory_of(generator: object) -> bytes:
+    """Return the bytes of a suspended generator, which contain its frame's stack, but not its reference count."""
+    return ctypes.string_at(id(generator) + object.__basicsize__, generator.__sizeof__() - object.__basicsize__)

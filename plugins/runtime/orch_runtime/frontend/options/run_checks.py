@@ -217,7 +217,7 @@ def _module_to_run(module: str, python_path: str) -> None:
         name = f"{name}.{part}" if name else part
         try:
             spec = PathFinder.find_spec(name, path)
-        except KeyError:  # a namespace package inside a package that is not imported
+        except KeyError, ModuleNotFoundError:  # a namespace package inside a package that is not imported
             is_package = True
         else:
             if spec is None and name == part and find_spec(part) is not None:
