@@ -60,9 +60,10 @@ def power_off(hosts: Hosts, lost: set[str], host: Host) -> None:
     """Add `host` to the `lost` ones, cut them off, and kill its processes."""
     lost.add(host.name)
     hosts.isolate(lost)
-    for pid in host.pids():
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # otherwise one process could record the death of another
+        for pid in host.pids():
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
 
 
 def is_whole(status: Status, hosts: Hosts, lost: set[str]) -> bool:
