@@ -98,7 +98,7 @@ def test_a_job_continues_with_its_old_code_if_the_code_from_orch_update_fails(tm
         code, failed, err = end_update(cancelled)
         assert (code, failed["error"]) == (130, "it was cancelled"), err
         trains(job, failed["step"] + 1)
-        job.orch("stop")
+        job.orch("stop", "--finish")
         ended = job.finish()
     assert (ended.code, ended.summary["restarts"]) == (0, 0), ended.output
     assert ended.output.count("the end, ") == 1
