@@ -18,6 +18,13 @@ EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 SMALL = EPOCHS.with_name("small.py")
 SHARDS = 3
 FINAL_MANIFEST = "home/*/checkpoints/*-step-000000004-*/manifest.json"
+NEEDS_EXIT_HANDLERS = """
+import logging.handlers, multiprocessing.util, pathlib
+multiprocessing.util.Finalize(None, pathlib.Path("finalized").touch, exitpriority=0)
+logger = logging.getLogger("rows")
+logger.addHandler(logging.handlers.MemoryHandler(100, target=logging.FileHandler("log")))
+logger.warning("the last row")
+"""
 DRAWS_AT_END = """
 import torch
 import orch_core as orch
@@ -188,6 +195,15 @@ def test_a_job_that_was_killed_in_the_code_after_training_names_its_last_checkpo
         job.process.kill()
         job.finish()
     assert "saved: step 4" in job_outcome.read(tmp_path / "home" / job.name).words()
+
+
+def test_a_worker_flushes_buffered_log_records_and_runs_multiprocessings_finalizers_at_its_exit(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(DRAWS_AT_END.format("pass") + NEEDS_EXIT_HANDLERS)
+    with LiveJob(tmp_path, script, workers=1) as job:
+        ended = job.finish()
+    assert (ended.code, (tmp_path / "log").read_text()) == (0, "the last row\n"), ended.output
+    assert (tmp_path / "finalized").exists()
 
 
 def test_a_model_left_in_eval_mode_is_still_in_eval_mode_after_a_resume(tmp_path):
