@@ -15,7 +15,7 @@ TREE = Path(__file__).parents[2]
 
 
 def test_every_installed_package_declares_support_for_python_3_14_0():
-    """With a pin that needs a later patch release than the user has, pip searches for a solution without end."""
+    """A pin that needs a later patch release than the user has makes pip search for a solution without end."""
     needs = {one.name: one.metadata.get("Requires-Python") or "" for one in distributions()}
     assert {name: versions for name, versions in needs.items() if "3.14.0" not in SpecifierSet(versions)} == {}
 

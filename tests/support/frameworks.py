@@ -24,7 +24,7 @@ ALARMS = ("begins anew", "is left out", "cannot be sent", "may differ", "are not
 
 
 def stop_from_outside() -> None:
-    """In a worker of a job that a test has started: run `orch stop`, and wait until this worker has heard of it."""
+    """Run `orch stop` from a worker's script, and wait until that worker has heard of the stop."""
     from orch_runtime.api.training import adapter_session  # a script under torchrun needs no orch
 
     bridge = adapter_session()._session._bridge

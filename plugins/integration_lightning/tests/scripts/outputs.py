@@ -65,7 +65,7 @@ class Writer(BasePredictionWriter):
 
 
 class MortalLogger(CSVLogger):
-    """With DIES_AFTER_ROW, the main worker is killed when the row of step 20 is on the disk."""
+    """A logger that kills the main worker once after it has written the row of step 20, if DIES_AFTER_ROW is set."""
 
     def is_due(self):
         return self._experiment is not None and trainer.global_step == 21

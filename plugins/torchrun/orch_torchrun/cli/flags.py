@@ -77,7 +77,7 @@ def of_torchrun() -> list[click.Option]:
             help="Time from SIGTERM until the script is killed.  [30, or the launcher's default]",
         ),
         _value("--monitor-interval", "SECONDS", "Has no effect: exits are noticed at once.", type=float),
-        _value("--exit-barrier-timeout", "SECONDS", "Has no effect: a host waits until all have finished.", type=float),
+        _value("--exit-barrier-timeout", "SECONDS", "Has no effect.", type=float),
         _value("--log-line-prefix-template", "TEXT", "Has no effect: each line begins with its worker's name."),
         _value("--start-method", "METHOD", "Has no effect.", type=click.Choice(["spawn", "fork", "forkserver"])),
         *(_value(name, "X", "", hidden=True) for name in REFUSED),
