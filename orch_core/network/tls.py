@@ -19,7 +19,8 @@ import functools
 import os
 import socket
 import ssl
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, cast
 
@@ -68,11 +69,9 @@ class TlsSocket:
         """
         self._raise_pending_error()
         try:
-            return self._sock.recv(size)
+            return _transfer(self._sock.recv, size)
         except BrokenPipeError:  # see `_read`
             return b""
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
-            raise BlockingIOError from error
 
     def recv_into(self, buffer: memoryview) -> int:
         """Read from one TLS record into `buffer` and return the number of bytes.
@@ -116,11 +115,9 @@ class TlsSocket:
 
     def _read(self, buffer: memoryview) -> int:
         try:
-            return self._sock.recv_into(buffer)
+            return _transfer(self._sock.recv_into, buffer)
         except BrokenPipeError:  # OpenSSL answers the end of the data with an alert, which fails after a shutdown
             return 0
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
-            raise BlockingIOError from error
 
     def send(self, data: bytes | memoryview, flags: int = 0) -> int:
         return self.sendmsg([memoryview(data)])
@@ -135,11 +132,11 @@ class TlsSocket:
         done = 0
         while queue and done < BYTES_PER_CALL:
             try:
-                count = self._sock.send(_next_record(queue))
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                count = _transfer(self._sock.send, _next_record(queue))
+            except BlockingIOError:
                 if done:
                     return done
-                raise BlockingIOError from error
+                raise
             except ssl.SSLEOFError as error:  # the connection broke after the check above
                 raise ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)) from error
             done += count
@@ -148,6 +145,35 @@ class TlsSocket:
             if count:
                 queue[0] = queue[0][count:]
         return done
+
+
+def _transfer[T](operation: Callable[[Any], T], argument: Any) -> T:
+    """Run a read or write of an SSLSocket. Raises BlockingIOError if it would block.
+
+    Python 3.14 leaves a failed system call in OpenSSL's error queue, which all connections of a thread share. Every
+    later operation that would block then fails with that error, even on a healthy connection. So after an error, this
+    empties the queue and tries once more.
+    """
+    first_error = None
+    for _ in range(2):
+        try:
+            if (result := operation(argument)) or first_error is None:
+                return result
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+            raise BlockingIOError from error
+        except OSError as error:
+            if error.errno is None:  # the socket's own timeout
+                raise
+            first_error = first_error or error
+            _clear_error_queue()
+    assert first_error is not None
+    raise first_error
+
+
+def _clear_error_queue() -> None:
+    """Empty this thread's queue of OpenSSL errors. Python does that only as a side effect of some failures."""
+    with suppress(ssl.SSLError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("no such cipher")
 
 
 def _next_record(buffers: Sequence[memoryview]) -> bytes | memoryview:

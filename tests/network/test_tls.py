@@ -52,6 +52,22 @@ def tcp_pair():
         yield ours, theirs
 
 
+@pytest.mark.parametrize("operation", ["recv", "recvmsg_into", "send"])
+def test_a_failed_write_on_one_connection_does_not_break_another(pair, tcp_pair, operation):
+    broken, healthy = tcp_pair[0], pair[0]
+    broken.shutdown(socket.SHUT_RDWR)
+    with pytest.raises(BrokenPipeError):
+        broken._sock.send(b"as if the link had been shut down just after the check for errors")
+    argument = {"recv": 1, "recvmsg_into": [memoryview(bytearray(1))], "send": bytes(tls.RECORD)}[operation]
+
+    def repeat_until_it_would_block():
+        while getattr(healthy, operation)(argument) not in (b"", (0,)):
+            pass
+
+    with pytest.raises(BlockingIOError):
+        repeat_until_it_would_block()
+
+
 def moved(sender: socket.socket, receiver: socket.socket, sent: list[memoryview], received: list[memoryview]) -> int:
     """Transfer all buffers in one thread, and return how often the sender would have blocked."""
     full = 0
