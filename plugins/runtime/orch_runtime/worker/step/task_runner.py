@@ -112,6 +112,7 @@ class TaskRunner:
 
     def leave_view(self, error: ViewBroken) -> None:
         """Report why the view has ended, and close its links."""
+        logger.info("event=view-ended step=%d cause=%r", self._stepper.loop.next_step, str(error))
         if isinstance(error, CursorMismatch):
             self._links.report_mismatch(error, self._state.global_step, self._state.cursor)
         self._contributions.work.waits += self._links.lose(error)
