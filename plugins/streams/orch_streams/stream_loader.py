@@ -128,7 +128,7 @@ class StreamLoader(Loader):
 
     def begin(self, epoch: int, turn: int = 0, before: Loader | None = None) -> None:
         if before is not None:
-            before.close()
+            before.end_loop()
         if isinstance(before, StreamLoader):
             self._warned = before._warned
             self._counted = before._counted

@@ -31,6 +31,7 @@ class IndexedLoader(Loader):
     """The loader for one loop over a map-style data set: its sample order and its loader processes."""
 
     order: ReadingOrder
+    inherits_processes = False  # it continues the persistent processes of an earlier loader of the same data set
 
     def __init__(
         self,
@@ -80,16 +81,34 @@ class IndexedLoader(Loader):
 
         The script may loop over its data several times in one epoch, and `turn` counts these loops from 0.
 
-        `before` is the loader of the previous loop, and is closed. Its prefetching processes are reused if
-        `persistent_workers` is set and both loaders read the same data.
+        `before` is the loader of the previous loop, which ends here. It may be this loader.
         """
-        if before is not None and before is not self:
-            if self._persists and isinstance(before, IndexedLoader) and self._samples.same_as(before._samples):
-                self._pool, before._pool = before._pool, self._pool
-            before.close()
+        may_inherit = self._persists and self.inherits_processes
+        if may_inherit and isinstance(before, IndexedLoader) and self._samples.same_as(before._samples):
+            self._pool, before._pool = before._pool, self._pool
+        if before is not None:
+            before.end_loop()
+        self.end_loop()
+        self.sampling = self._current_sampling()
         self.order = self.order_of(epoch, turn)
         self.epoch = epoch
         self.slice = UNSLICED
+
+    def end_loop(self) -> None:
+        """End the loader processes, so that the next loop forks new ones and reads the data set as it is then.
+
+        As in a DataLoader, `persistent_workers` keeps the processes, and with them their copies of the data set.
+        """
+        if self._persists and self._pool is not None:
+            self._pool.discard()
+        else:
+            self.close()
+
+    def _current_sampling(self) -> Sampling:
+        """Return `sampling` with the data set's current length, unless a sampler chooses the samples."""
+        if self.sampling.sampler is not None or self.sampling.batch_sampler is not None:
+            return self.sampling
+        return replace(self.sampling, length=samples_in(self.dataset))
 
     def widen(self, slice_: Slice) -> None:
         """Regroup the samples into larger batches, for an evaluation that is split among a worker's processes.
@@ -123,7 +142,7 @@ class IndexedLoader(Loader):
         """
         if not (self.is_foreseeable and other.is_foreseeable):
             return False  # such a sampler may be an array, for which `!=` has no truth value
-        if not isinstance(other, IndexedLoader) or self.sampling != other.sampling:
+        if not isinstance(other, IndexedLoader) or self._current_sampling() != other.sampling:
             return False
         old = other.dataset
         new = self.dataset

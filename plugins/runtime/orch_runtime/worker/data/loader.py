@@ -65,7 +65,7 @@ class Loader(ABC):
         """Prepare this loader for a new loop over the data set.
 
         The script may loop over its data several times in one epoch, and `turn` counts these loops from 0. `before` is
-        the loader of the previous loop, and is closed.
+        the loader of the previous loop, which ends here. It may be this loader.
         """
 
     @abstractmethod
@@ -104,6 +104,10 @@ class Loader(ABC):
     @abstractmethod
     def close(self) -> None:
         """End the loader's processes."""
+
+    def end_loop(self) -> None:
+        """Release what the loader holds for its latest loop. The script may begin another loop over it later."""
+        self.close()
 
     @property
     def is_far(self) -> bool:

@@ -13,8 +13,10 @@ from typing import Any
 
 from orch_runtime.worker.data import loader_process
 from orch_runtime.worker.data.loader_process import Failed, Process
-from orch_runtime.worker.data.samples import Key, Samples, ShardSamples
+from orch_runtime.worker.data.samples import NO_SHARD, Key, Samples, ShardSamples
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
+
+_DISCARDED = ShardSamples(-1, -1, NO_SHARD, ()).key  # stands for a task in progress whose result nobody needs
 
 
 class LoaderPool:
@@ -57,11 +59,20 @@ class LoaderPool:
             data.reraise()
         return data
 
+    def discard(self) -> None:
+        """Drop all prefetched shards, because in the next loop their keys may stand for other samples."""
+        self._processes = {process: None if key is None else _DISCARDED for process, key in self._processes.items()}
+        self._ready.clear()
+        self._queue.clear()
+
     def close(self) -> None:
         processes, self._processes = self._processes, {}
         loader_process.stop(processes)
-        self._ready.clear()
-        self._queue.clear()
+        self.discard()
+
+    def __del__(self) -> None:
+        """End persistent processes when the script drops their loader."""
+        self.close()
 
     def _is_begun(self, key: Key) -> bool:
         return key in self._ready or key in self._processes.values()

@@ -44,6 +44,8 @@ class Batches:
     def __init__(self, loop: BatchLoop, loader: Loader) -> None:
         self._loop = loop
         self._loader = loader
+        if isinstance(loader, IndexedLoader):
+            loader.inherits_processes = True  # scripts call run.batches() anew in each epoch
 
     def __len__(self) -> int:
         return len(self._loader)
