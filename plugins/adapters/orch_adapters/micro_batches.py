@@ -20,6 +20,7 @@ from orch_runtime.api.training import (
     AdapterSession,
     Generators,
     IndexedLoader,
+    Probe,
     ReadingOrder,
     ShardSamples,
     checksum,
@@ -170,6 +171,10 @@ class IndexedMicroBatches(MicroBatches, IndexedLoader):
     def samples(self, start: int, count: int) -> list[Any]:
         with Generators.now():
             return self._samples.read(self._task(start, Shard(0), [Span(range(count), 0, count)]))
+
+    def probe(self, start: int, times: int) -> list[Probe]:
+        # An arbitrary iterable would have to begin its epoch anew in order to give earlier batches.
+        return [] if isinstance(self.dataset, OpaqueOrder) else super().probe(start, times)
 
     def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Reload one shard of an earlier batch, and return a set of possible checksums of its data.

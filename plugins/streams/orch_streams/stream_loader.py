@@ -21,8 +21,10 @@ from orch_runtime.api.training import (
     FEW,
     NO_SHARD,
     OTHER_SAMPLES,
+    PROBED_SAMPLES,
     Loader,
     Prepared,
+    Probe,
     Progress,
     ShardSamples,
     StepDriver,
@@ -32,6 +34,7 @@ from orch_runtime.api.training import (
     current_local_ranks,
     cut,
     seed_of,
+    summarize_samples,
     warn_about_result,
 )
 from orch_streams import lane_dependence, library_workarounds, repeatability_checks, stream_assignment
@@ -353,17 +356,29 @@ class StreamLoader(Loader):
         """
         count = FEW if task.shard == NO_SHARD else len(task.own)
         if not self._spare:
-            known = self.order.progress.lanes
-            number = max(range(len(known)), key=lambda one: known[one].seen)
-            stop = min(known[number].seen, self.order.batching.sight(1))
-            fresh = stream_assignment.beginning(0, 0, len(known), self._batching)
-            with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
-                readers.open(fresh, [number])
-                readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
-                self._spare = readers.take(number).data
+            self._spare = self._first_samples(self.order.batching.sight(1))
         if other:
             self._spare = self._spare[count:] + self._spare[:count]
         return self._moved(collate(self._stream, (self._spare * count)[:count], 0, 0))
+
+    def probe(self, start: int, times: int) -> list[Probe]:
+        """Summarize the first samples of a lane, except in the job's first step, whose survey has compared them."""
+        has_surveyed = not self._steps.global_step
+        if has_surveyed or self._steps.exactness.why == OTHER_SAMPLES:  # a read may use up such a stream's samples
+            return []
+        return [summarize_samples(self._first_samples(PROBED_SAMPLES)) for _ in range(times)]
+
+    def _first_samples(self, most: int) -> list[Any]:
+        """Return at most `most` samples from the start of the longest known lane, read by a new reader."""
+        known = self.order.progress.lanes
+        number = max(range(len(known)), key=lambda one: known[one].seen)
+        stop = min(known[number].seen, most)
+        fresh = stream_assignment.beginning(0, 0, len(known), self._batching)
+        with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
+            readers.open(fresh, [number])
+            readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
+            samples: list[Any] = readers.take(number).data
+        return samples
 
     def _read(self, batch: Draw, take: Take, shard: Shard | None, *, collated: bool = False) -> Any:
         """Read the samples of `take` from its lane. `shard` is the shard that they make up, if there is one."""

@@ -16,6 +16,8 @@ from orch_runtime.worker.data.loader_process import reply as reply_to_parent
 from orch_runtime.worker.data.loader_process import requests as parent_requests
 from orch_runtime.worker.data.loader_process import start as start_loader_process
 from orch_runtime.worker.data.loader_process import stop as stop_loader_processes
+from orch_runtime.worker.data.sample_probes import PROBED_SAMPLES, Probe
+from orch_runtime.worker.data.sample_probes import summarize as summarize_samples
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, checksum
 from orch_runtime.worker.data.seeds import Generators, seed_of, seed_sample

@@ -68,6 +68,8 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     # what the script has logged outside of passes since the previous step: see `differing_logs.py`
     logged_outside: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     interrupts: bool = False  # it votes to `stop` only because the job was stopped from outside
+    # a summary of a few samples if the view has a new member; not stored: see `data_comparison.py`
+    data_probe: bytes = b""
 
 
 EMPTY_PART = BarrierPart()

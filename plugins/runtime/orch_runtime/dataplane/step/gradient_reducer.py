@@ -497,10 +497,15 @@ class GradientReducer:
         If one member calls this, all must. See :meth:`finish` for the other arguments and the errors.
         """
         own_part = BarrierPart(me, decision.parts[me].shards, digests=digests)
-        run_barrier = partial(self._exchange.pass_barrier, self._rounds.main, summed=summed)
-        sent = run_barrier(own_part) if lockstep is None else lockstep(self.step, lambda: own_part, run_barrier)
-        pairs = zip(decision.parts, sent, strict=True)
+        pairs = zip(decision.parts, self.repeat_barrier(own_part, summed, lockstep), strict=True)
         return replace(decision, parts=tuple(structs.replace(part, digests=new.digests) for part, new in pairs))
+
+    def repeat_barrier(
+        self, part: BarrierPart, summed: Callable[[], None], lockstep: Lockstep | None
+    ) -> Sequence[BarrierPart]:
+        """All-gather a further report `part` after the step's barrier. It must name the same member and shards."""
+        run_barrier = partial(self._exchange.pass_barrier, self._rounds.main, summed=summed)
+        return run_barrier(part) if lockstep is None else lockstep(self.step, lambda: part, run_barrier)
 
     @in_plain_mode
     def adopt_decision(self, decision: Decision) -> Results:

@@ -22,14 +22,14 @@ def sample_checksum(value: Any, before: int, depth: int = 0) -> int:
     if isinstance(value, torch.Tensor):
         return zlib.crc32(_of_tensor(value), before)
     if isinstance(value, str | bytes):
-        few = _few(value)
-        return zlib.crc32(few.encode(errors="replace") if isinstance(few, str) else few, before)
+        text = few(value)
+        return zlib.crc32(text.encode(errors="replace") if isinstance(text, str) else text, before)
     if isinstance(value, int | float | np.generic):
         return zlib.crc32(str(value).encode(), before)
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
-        return zlib.crc32(_few(value.ravel()).tobytes(), before)
+        return zlib.crc32(few(value.ravel()).tobytes(), before)
     if type(value) is list and value and type(value[0]) is type(value[-1]) is int:  # tokens
-        return zlib.crc32(str([token for token in _few(value) if type(token) is int]).encode(), before)
+        return zlib.crc32(str([token for token in few(value) if type(token) is int]).encode(), before)
     for part in _parts(value) if depth < DEEPEST else ():
         before = sample_checksum(part, before, depth + 1)
     return before
@@ -37,11 +37,11 @@ def sample_checksum(value: Any, before: int, depth: int = 0) -> int:
 
 def _parts(value: Any) -> Any:
     if isinstance(value, list | tuple):
-        return _few(value)
+        return few(value)
     if isinstance(value, Mapping):
         return [value[key] for key in sorted(value, key=str) if key not in HOST_SPECIFIC_KEYS]
     if isinstance(value, np.ndarray):
-        return _few(value.ravel())
+        return few(value.ravel())
     if hasattr(type(value), "__array_interface__"):  # an image
         return [np.asarray(value)]
     return getattr(value, "__dict__", {}).values()
@@ -49,12 +49,13 @@ def _parts(value: Any) -> Any:
 
 def _of_tensor(tensor: torch.Tensor) -> bytes:
     try:
-        return bytes(_few(tensor.numpy().ravel()).tobytes())
+        return bytes(few(tensor.numpy().ravel()).tobytes())
     except TypeError, RuntimeError:  # numpy lacks its dtype, its device or its layout
         if tensor.layout != torch.strided:
             return b""
-        return bytes(bytes_of(_few(tensor.detach().flatten()).contiguous().cpu()))
+        return bytes(bytes_of(few(tensor.detach().flatten()).contiguous().cpu()))
 
 
-def _few(values: Any) -> Any:
+def few(values: Any) -> Any:
+    """Return about `CHECKSUM_ELEMENTS` evenly spaced items of the sequence `values`, or all if it is short."""
     return values if len(values) <= CHECKSUM_ELEMENTS else values[:: len(values) // CHECKSUM_ELEMENTS | 1]

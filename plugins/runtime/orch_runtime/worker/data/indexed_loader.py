@@ -18,7 +18,8 @@ from orch_core.contracts.ids import Shard
 from orch_runtime.protocol.sharding.sample_order import check_batch, cut
 from orch_runtime.worker.data.loader import Loader, data_checksum
 from orch_runtime.worker.data.loader_pool import LoaderPool
-from orch_runtime.worker.data.samples import WHOLE, Samples, ShardSamples
+from orch_runtime.worker.data.sample_probes import PROBED_SAMPLES, Probe
+from orch_runtime.worker.data.samples import NO_SHARD, WHOLE, Samples, ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, Sampling, checksum
 from orch_runtime.worker.data.seeds import Generators, seed_of
 from orch_runtime.worker.internals import split_by_rank
@@ -161,9 +162,12 @@ class IndexedLoader(Loader):
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
         bounds = self.cuts(start, shards)
         number = self.order.number(start)
-        samples = self.order.samples[start + bounds[shard] : start + bounds[shard + 1]]
-        listed = samples.tolist() if isinstance(samples, np.ndarray) else [*samples]
+        listed = self._indices(start + bounds[shard], start + bounds[shard + 1])
         return ShardSamples(self.epoch, number, shard, listed, start, slice=self.slice)
+
+    def _indices(self, start: int, stop: int) -> list[Any]:
+        samples = self.order.samples[start:stop]
+        return samples.tolist() if isinstance(samples, np.ndarray) else [*samples]
 
     def whole(self, start: int) -> Sequence[Any]:
         """Return the data set indices of all samples in a batch. `start` is the number of samples before the batch."""
@@ -184,6 +188,18 @@ class IndexedLoader(Loader):
                 loaded = self._samples.load(task)
         self.data_checksum = 0 if self._fast else data_checksum(loaded)  # `reads_the_same_as` compares plain tensors
         return self._moved(loaded)
+
+    def probe(self, start: int, times: int) -> list[Probe]:
+        """Summarize the samples just before the batch at `start`, or the loop's first ones.
+
+        The job has read those already, so none of them can crash all workers at once.
+        """
+        first = max(0, start - PROBED_SAMPLES)
+        indices = self._indices(first, first + PROBED_SAMPLES)
+        task = ShardSamples(self.epoch, self.order.number(first), NO_SHARD, indices, first, probes=times)
+        with Generators.now():
+            probes: list[Probe] = self._samples.load(task) if self._pool is None else self._pool.take(task)
+        return probes
 
     def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Load a shard of an earlier batch again, and return a set that contains the checksum of its samples.

@@ -19,6 +19,7 @@ from orch_core.contracts.ids import Shard
 from orch_runtime.dataplane.tensors.side_stream import current_stream
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.worker.data.checksums import CHECKSUM_ELEMENTS
+from orch_runtime.worker.data.sample_probes import Probe
 from orch_runtime.worker.data.samples import ShardSamples
 from orch_runtime.worker.data.sampling import BatchOrder
 from orch_runtime.worker.sharded.slicing import UNSLICED
@@ -127,6 +128,13 @@ class Loader(ABC):
         number of batches.
         """
         return None
+
+    def probe(self, start: int, times: int) -> list[Probe]:
+        """Read a few samples several `times`, and return a summary of each read for the members to compare.
+
+        All workers must choose the same samples for the batch at `start`. The list is empty if there are none.
+        """
+        return []
 
     def prepare(self, start: int) -> int | None:
         """Get ready to read the batch that begins after `start` samples, and return None on success.

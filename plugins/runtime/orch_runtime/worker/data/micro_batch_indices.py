@@ -6,6 +6,7 @@ Instead of samples, this loader provides numbers that tell the script which micr
 import torch
 
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
+from orch_runtime.worker.data.sample_probes import Probe
 from orch_runtime.worker.data.samples import ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder
 
@@ -30,6 +31,9 @@ class MicroBatchIndices(IndexedLoader):
 
     def load(self, task: ShardSamples) -> list[int]:
         return [*task.own]
+
+    def probe(self, start: int, times: int) -> list[Probe]:
+        return []  # the script reads its data itself
 
     def describe(self, task: ShardSamples) -> str:
         first = task.samples[0]

@@ -4,11 +4,12 @@ This code runs either in the script's process or in a child process that prefetc
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.batched_reads import read_batch
+from orch_runtime.worker.data.sample_probes import probe
 from orch_runtime.worker.data.seeds import sample_seed, seed_of, seed_sample, slice_seed
 from orch_runtime.worker.internals import split_by_rank
 from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
@@ -17,7 +18,7 @@ FEW = 2  # samples in an iteration whose gradient is discarded: BatchNorm needs 
 NO_SHARD = Shard(-1)
 WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
-Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...]]  # see ShardSamples.key
+Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...], int]  # see ShardSamples.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,7 @@ class ShardSamples:
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
     slice: Slice = UNSLICED  # the part of `samples` that is this process's
     chosen: tuple[int, ...] = ()  # for a replay: if given, only these positions of `samples` are loaded
+    probes: int = 0  # if given, the samples are only summarized, this many times: see `sample_probes.py`
 
     @property
     def own(self) -> Sequence[Any]:
@@ -48,7 +50,7 @@ class ShardSamples:
 
     @property
     def key(self) -> Key:
-        return self.epoch, self.batch, self.shard, self.pieces, self.slice, self.chosen
+        return self.epoch, self.batch, self.shard, self.pieces, self.slice, self.chosen, self.probes
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -75,6 +77,10 @@ class Samples:
         `task.pieces` may divide the samples into ranges. Each range is then collated separately, and the result is a
         list.
         """
+        if task.probes:
+            return probe(
+                self.dataset, task.samples, lambda index: self.read(replace(task, samples=[index]))[0], task.probes
+            )
         items = self.read(task, seeded=seeded)
         if seeded:
             seed = seed_of("collate", self.seed, task.epoch, task.batch, task.shard)

@@ -11,12 +11,14 @@ from orch_runtime.dataplane.step.step_results import Decision
 
 
 class StatesDiffer(OrchError):
-    """An error raised when members have different states, or are at different points of the script, in one step."""
+    """An error raised when members have different states or data, or are at different points of the script."""
 
 
+SAME_DATA = "give every host the same files, sort the file list, and seed the split and any generated data"
 CAUSES = (
     "the usual causes are a run.evaluate() that only some workers call, such as after `if run.is_main`, and a `break` "
-    "or a data set that depends on the process, the time or random numbers"
+    "or a data set that depends on the process, the time or random numbers; if the workers' data differ, "
+    f"{SAME_DATA}"
 )
 EVALUATES = (
     "all workers share an evaluation, so call run.evaluate() on every one of them, and use run.is_main only for what "
@@ -71,6 +73,15 @@ def describe_mismatch(results: Decision, workers: Sequence[WorkerId], step: Glob
 
 def _why(*places: Cursor | None) -> str:
     return EVALUATES if any(place is not None and place.kind is ExchangeKind.EVALUATION for place in places) else CAUSES
+
+
+def data_differ(first: WorkerId, other: WorkerId, field: str, here: Cursor) -> str:
+    """Return the error message for two members whose samples differ in `field`, at the position `here`."""
+    return (
+        f"the workers' data differ: at {here}, {first} and {other} get other values of `{field}` from the same "
+        f"positions in the data set, so samples would be repeated or left out: {SAME_DATA}. A data set that changes "
+        f"during training must change alike on all workers, between two epochs, and without persistent_workers"
+    )
 
 
 def blocks_differ(

@@ -94,7 +94,7 @@ class Evaluation:
         steps = context.steps
         host_rng = Generators.now()
         device_rng = accelerator.generator_state()
-        loader.begin(0)
+        context.position.begin_evaluation(loader)
         try:
             if context.sliced is not None:
                 context.sliced.check_data(loader)

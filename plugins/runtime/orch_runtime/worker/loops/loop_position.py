@@ -9,7 +9,9 @@ A resumed script may use a different data loader than the one that it had before
 converted to the matching position in the new loader.
 """
 
-from orch_core.contracts.cursor import Cursor
+from functools import partial
+
+from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.stepper import REHEARSAL_SHARD
@@ -17,6 +19,7 @@ from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_DATA
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start, why_other_kind, why_restarted
+from orch_runtime.worker.step.data_position import ProbedLoop
 from orch_runtime.worker.step.step_driver import StepDriver
 
 SLICES = (*range(1, 9), 16)  # an earlier run may have had another --procs-per-worker
@@ -61,6 +64,13 @@ class LoopPosition:
         self.loops_begun = self.loops_begun + 1
         self.loop_offset = self._loop_end
         self._loop_end += loader.order.span
+        probed = ProbedLoop(self.loops_begun, lambda times: loader.probe(self.start, times))
+        self._steps.data_position.probed_loops[ExchangeKind.STEP] = probed
+
+    def begin_evaluation(self, loader: Loader) -> None:
+        """Start a loop over the batches of an evaluation, which reads from `loader`."""
+        loader.begin(0)
+        self._steps.data_position.probed_loops[ExchangeKind.EVALUATION] = ProbedLoop(0, partial(loader.probe, 0))
 
     # ---------------------------------------------------------------- the end of training
 

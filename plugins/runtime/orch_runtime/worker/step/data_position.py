@@ -8,10 +8,19 @@ training state. Only this module assigns that record's fields `cursor`, `cuts`, 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
-from orch_core.contracts.cursor import Cursor, with_resharding
+from orch_core.contracts.cursor import Cursor, ExchangeKind, with_resharding
 from orch_core.contracts.ids import GlobalStep
+from orch_runtime.worker.data.sample_probes import Probe
 from orch_runtime.worker.state.history import LoopHistory
+
+
+class ProbedLoop(NamedTuple):
+    """A loop over a data set, as far as the members need it to compare their data: see :mod:`.data_comparison`."""
+
+    number: int  # of a training loop within its epoch, from 1; 0 for an evaluation
+    probe: Callable[[int], list[Probe]]  # takes the number of reads
 
 
 class DataPosition:
@@ -21,6 +30,7 @@ class DataPosition:
         self.history = LoopHistory.first(shards)
         self.is_in_pass = False  # also true before a step is entered, and after an exception has ended the pass
         self.final_cursor: Cursor | None = None  # where the next batch would begin, once the loops are over
+        self.probed_loops: dict[ExchangeKind, ProbedLoop] = {}  # the newest training loop and evaluation
         self._early_pass: tuple[Callable[[BaseException], bool], bool] | None = None  # see `begin_early_pass`
 
     # ---------------------------------------------------------------- the cursor

@@ -8,6 +8,7 @@ from typing import Any
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.diagnostics.divergence_messages import SAME_DATA
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.resume.adapt_state import Fitted, LoadedGroup
 from orch_runtime.worker.resume.lr_schedules import ScheduleState
@@ -53,6 +54,7 @@ class IncomingState:
             raise ConfigurationError(
                 f"the loops of this worker do not match the job's: {_numbers(here)} here, {_numbers(expected)} there; "
                 f"give run.epochs() and run.loader() the same numbers on every worker"
+                + (f"; the workers' data differ, so {SAME_DATA}" if here.samples != expected.samples else "")
             )
 
     def show(self, prepared: Prepared, *, is_epoch_start: bool) -> None:

@@ -18,6 +18,7 @@ from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.gradient_reducer import Lockstep
 from orch_runtime.dataplane.step.step_results import Decision, Results, means_of
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
@@ -31,6 +32,7 @@ from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.alignment import Alignment
+from orch_runtime.worker.step.data_comparison import DataComparison
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
@@ -118,6 +120,7 @@ class StepEnd:
         self._links = links
         self._checkpoints = checkpoints
         self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
+        self._data_comparison = DataComparison(state.data_position)
         self.slow_exchange = SlowExchange(state.reducer)
         self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
         self._guard = guard
@@ -179,6 +182,7 @@ class StepEnd:
             resharding=stepper.requests.resharding,
             pass_us=stepper.work.cost,
             data_checksum=work.data_checksum,
+            data_probe=self._data_comparison.report(plan),
             gradient_checksum=state.exactness.gradient_checksum,
             inexact=state.exactness.found,
             leftovers=self._prepared.leftovers.report if is_step else "",
@@ -294,8 +298,8 @@ class StepEnd:
         worker is a joiner, which receives results without being in a view. `may_compare` is true if all members are
         finishing the step together right now, so that they can still exchange hashes of their states.
 
-        Raises StatesDiffer if the members are at different positions in the data. :meth:`StateComparison.apply` handles
-        differences between their training states.
+        Raises StatesDiffer if the members are at different positions in the data, or have different data.
+        :meth:`StateComparison.apply` handles differences between their training states.
         """
         plan = self._stepper.plan
         state = self._state
@@ -305,6 +309,8 @@ class StepEnd:
         ended_in = ViewNumber(results.ended_in)
         if results.strays and plan is not None:
             raise StatesDiffer(describe_mismatch(results, plan.view.workers, global_step))
+        if may_compare and results.difference is None:  # different states may be the cause of different data
+            self._data_comparison.check(results, partial(self._gather_again, results))
         if self._prepared.leftovers.has_missed:
             self._leave_if_others_have_gradients(results)
         results, ruling = self._judge(results, work, may_compare=may_compare)
@@ -355,6 +361,7 @@ class StepEnd:
         elif not self._bridge.agreed("applying a step", advance):
             return
         self._links.agree()
+        self._data_comparison.apply(results)
         if scored_snapshot is not None:
             self._checkpoints.save_scored(results.saves, ended_in, scored_snapshot)
         state.lineage.apply(results.stamps, step, aligns=aligns)
@@ -419,11 +426,22 @@ class StepEnd:
         assert plan is not None
         if any(part.digests is None for part in results.parts):
             digests = self.comparison.measure(plan, self._state.comparable())
-            lockstep = self._links.agreement.finish_step if local_ranks.current().size > 1 else None
-            results = self._state.reducer.exchange_digests(results, plan.index, digests, self.before_barrier, lockstep)
+            reducer = self._state.reducer
+            results = reducer.exchange_digests(results, plan.index, digests, self.before_barrier, self._lockstep)
         if results.difference is None:
             self.comparison.note_equal(results, self._state.global_step)
         return results
+
+    def _gather_again(self, results: Decision, payload: str) -> list[str]:
+        """All-gather `payload` after the barrier that has produced `results`. Raises ViewBroken."""
+        assert self._stepper.plan is not None
+        me = self._stepper.plan.index
+        own = BarrierPart(me, results.parts[me].shards, payload=payload)
+        return [part.payload for part in self._state.reducer.repeat_barrier(own, self.before_barrier, self._lockstep)]
+
+    @property
+    def _lockstep(self) -> Lockstep | None:
+        return self._links.agreement.finish_step if local_ranks.current().size > 1 else None
 
     def _leave_if_others_have_gradients(self, results: Decision) -> None:
         """Exit if another member still has the previous step's gradients, so that a replacement can receive them.
