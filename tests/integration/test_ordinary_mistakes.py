@@ -119,6 +119,13 @@ def test_a_job_continues_without_a_worker_that_always_reads_other_data(tmp_path)
     assert any("could not train in slot w1" in warning for warning in ended.summary["warnings"])
 
 
+def test_a_job_whose_workers_list_their_data_in_other_orders_fails_before_its_first_step(tmp_path):
+    ended, _ = run_job(tmp_path, setup="data = data.roll(int(worker[1]))", after_step='print("has", "stepped")')
+    assert ended.code == 1, ended.output
+    assert re.search("the workers' data differ.*sort the file list", ended.summary["failure"]["message"])
+    assert "has stepped" not in ended.output
+
+
 SCHEDULERS = """
 from torch.optim.lr_scheduler import ReduceLROnPlateau, SequentialLR, StepLR
 unused = StepLR(optimizer, 1)

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset, TensorDataset
 
+from orch_runtime.worker.data import sample_probes
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.sample_probes import PROBED_SAMPLES, differing_fields, is_repeatable
 from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer
@@ -122,6 +123,12 @@ def test_a_probe_leaves_the_data_sets_own_generator_as_it_was(make, draw):
     assert dataset[0] == draw(make(3))
 
 
+@pytest.fixture
+def steady_draws(monkeypatch):
+    """Hide that the workers of these tests are threads, which move each other's random generators."""
+    monkeypatch.setattr(sample_probes, "_draw", lambda: 0.0)
+
+
 def script_with(data_of, steps, validation_of=None):
     """Return a script whose data set `data_of` makes from the worker's place. It appends its steps to `steps`."""
 
@@ -147,6 +154,7 @@ def script_with(data_of, steps, validation_of=None):
     "data_of",
     [lambda place: TensorDataset(image(place).view(SAMPLES, -1)), lambda place: Made(lambda index: f"{index + place}")],
 )
+@pytest.mark.usefixtures("steady_draws")
 def test_workers_with_other_data_apply_no_step(data_of):
     steps = []
     with pytest.raises(StatesDiffer, match=DIFFER):
@@ -154,6 +162,7 @@ def test_workers_with_other_data_apply_no_step(data_of):
     assert steps == []
 
 
+@pytest.mark.usefixtures("steady_draws")
 def test_workers_with_other_validation_data_end_the_job():
     script = script_with(lambda place: range(SAMPLES), [], lambda place: range(place, SAMPLES + place))
     with pytest.raises(StatesDiffer, match="data differ: at an evaluation"):
@@ -161,6 +170,7 @@ def test_workers_with_other_validation_data_end_the_job():
 
 
 @pytest.mark.parametrize("kind", [lambda host: range(host, SAMPLES + host), Streamed])
+@pytest.mark.usefixtures("steady_draws")
 def test_a_new_member_with_other_data_applies_no_step(kind):
     def happened(job, where, run):
         if (where, run.step) == ("outer", 2):
@@ -173,6 +183,7 @@ def test_a_new_member_with_other_data_applies_no_step(kind):
     assert {place for place, _ in steps} == {0, 1}
 
 
+@pytest.mark.usefixtures("steady_draws")
 def test_random_samples_do_not_end_a_job_that_a_worker_joins(door):  # noqa: F811
     script = script_with(lambda place: Made(lambda index: np.random.default_rng().random(3)), [])
     done = Job(["w0.1", "w1.1"], script=script, happened=joins("w2.1"), door=door).finish()

@@ -7,7 +7,7 @@ import os
 
 import pytest
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import IterableDataset, get_worker_info
 
 EPOCHS = 3
 
@@ -74,6 +74,14 @@ def test_batches_evaluations_and_loops_under_no_grad_follow_the_data_set_and_its
         assert read_batches([evaluation]) == [epoch] * data.length
         with torch.no_grad():
             assert read_batches([loader]) == [epoch] * data.length
+
+
+def test_the_processes_of_each_epoch_get_another_seed(run):
+    def take_seed(_):
+        get_worker_info().dataset.goal = get_worker_info().seed
+
+    loader = run.loader(Goals(), 2, num_workers=1, worker_init_fn=take_seed)
+    assert len({seed for _ in run.epochs(EPOCHS) for seed in read(run, loader)}) == EPOCHS
 
 
 def test_persistent_processes_belong_to_their_loader_and_keep_their_copy_of_the_data_set(run):

@@ -90,6 +90,9 @@ class IndexedLoader(Loader):
         if before is not None:
             before.end_loop()
         self.end_loop()
+        if self._pool is not None and not self._persists:
+            # A generator that `worker_init_fn` seeds must not repeat its numbers in each loop.
+            self._pool.seed = seed_of("loader", self._seed, epoch, turn) % 2**31 if epoch or turn else self._seed
         self.sampling = self._current_sampling()
         self.order = self.order_of(epoch, turn)
         self.epoch = epoch

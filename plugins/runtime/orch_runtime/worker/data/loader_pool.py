@@ -27,6 +27,7 @@ class LoaderPool:
 
     def __init__(self, samples: Samples) -> None:
         self._samples = samples
+        self.seed = samples.seed  # of the processes that start next, for `get_worker_info`
         self._processes: dict[Process, Key | None] = {}  # with the key of the task in progress
         self._wanted: set[Key] = set()
         self._ready: dict[Key, Any] = {}
@@ -79,7 +80,7 @@ class LoaderPool:
 
     def _start(self) -> None:
         for number in range(len(self._processes), self._samples.num_workers):
-            self._processes[loader_process.start(number, partial(_serve, self._samples, number))] = None
+            self._processes[loader_process.start(number, partial(_serve, self._samples, self.seed, number))] = None
 
     def _pump(self, timeout: float | None) -> None:
         """Give queued shards to idle loader processes, and collect the samples that busy ones have finished loading.
@@ -111,8 +112,8 @@ class LoaderPool:
                 process.send(task)
 
 
-def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
-    info = WorkerInfo(id=number, num_workers=samples.num_workers, seed=samples.seed + number, dataset=samples.dataset)
+def _serve(samples: Samples, seed: int, number: int, sock: socket.socket) -> None:
+    info = WorkerInfo(id=number, num_workers=samples.num_workers, seed=seed + number, dataset=samples.dataset)
     swap_worker_info(info)
     if samples.begin_process is not None:
         samples.begin_process(number)

@@ -119,10 +119,14 @@ def _read_once(indices: Sequence[Any], read: Callable[[Any], Any]) -> Probe:
     def samples() -> Iterator[Any]:
         for index in indices:
             yield read(index)
-            draws.append(torch.rand((), device="cpu").item() + np.random.random() + random.random())
+            draws.append(_draw())
 
     fields = summarize(samples()).fields
     return Probe(fields, draws, [int(index) for index in indices if isinstance(index, int | np.integer)])
+
+
+def _draw() -> float:
+    return torch.rand((), device="cpu").item() + np.random.random() + random.random()
 
 
 def _is_numbers(value: Any) -> bool:
