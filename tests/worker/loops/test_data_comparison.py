@@ -79,6 +79,7 @@ SAME_DATA = {
     "dates": lambda host, index: {"text": f"sentence {index}", "copied": f"day {host} at {index} h"},
     "durations": lambda host, index: (image(index), 0.1 * index + host),
     "process ids": lambda host, index: (index, 100 + host, torch.tensor(host), f"host {host}"),
+    "padding in place": lambda host, index: {"input_ids": [*range(1, index), *[0] * 3 * host]},
     "rounding": lambda host, index: image(index) * (1 + host * 1e-4),
     "augmentation": lambda host, index: image(index) + torch.rand(1) + np.random.rand() + random.random(),
     "missing values": lambda host, index: torch.tensor([index, float("nan"), float("inf")]),

@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from enum import IntEnum
-from itertools import islice
+from itertools import islice, product
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -49,6 +49,12 @@ class Value(NamedTuple):
     kind: Kind
     number: float
     tolerance: float = 0.0
+    unpadded: float | None = None  # the number without a list's padding, which a collate function may add in place
+
+    def matches(self, other: Value) -> bool:
+        pairs = product((self.number, self.unpadded), (other.number, other.unpadded))
+        tolerance = max(self.tolerance, other.tolerance)
+        return any(abs(left - right) <= tolerance for left, right in pairs if left is not None and right is not None)
 
 
 class Probe(NamedTuple):
@@ -110,7 +116,7 @@ def is_repeatable(name: str, probes: Sequence[Probe]) -> bool:
 def differs(name: str, left: Probe, right: Probe) -> bool:
     """Return whether the field `name` differs between two workers' probes in at least half of the samples."""
     pairs = [*zip(left.fields[name], right.fields[name], strict=False)]
-    return 2 * sum(abs(a.number - b.number) > max(a.tolerance, b.tolerance) for a, b in pairs) >= len(pairs)
+    return 2 * sum(not one.matches(other) for one, other in pairs) >= len(pairs)
 
 
 def _read_once(indices: Sequence[Any], read: Callable[[Any], Any]) -> Probe:
@@ -151,7 +157,7 @@ def _fields(value: Any, name: str, depth: int = 0) -> Iterator[tuple[str, Value]
     elif hasattr(type(value), "__array_interface__"):  # an array or an image
         yield from _array(few(np.asarray(value).ravel()), name)
     elif _is_numbers(value):
-        yield from _array(np.array(few(value)), name)
+        yield from _list(value, name)
     elif depth < DEEPEST:
         for suffix, part in _parts(value):
             yield from _fields(part, name + suffix, depth + 1)
@@ -171,6 +177,16 @@ def _number(number: Any, name: str, kind: Kind) -> Iterator[tuple[str, Value]]:
     if -SMALLEST_TIME_STAMP < number < SMALLEST_TIME_STAMP:  # which NaN is not
         is_exact = isinstance(number, int | np.integer)
         yield name, Value(kind, float(number), 0.0 if is_exact else TOLERANCE * abs(float(number)))
+
+
+def _list(numbers: list[Any], name: str) -> Iterator[tuple[str, Value]]:
+    """Summarize a list of numbers twice: whole, and without the run of equal items at its end."""
+    stop = len(numbers)
+    while stop and numbers[stop - 1] == numbers[-1]:
+        stop -= 1
+    unpadded = dict(_array(np.array(few(numbers[:stop])), name)) if stop else {}
+    for _, value in _array(np.array(few(numbers)), name):
+        yield name, value._replace(unpadded=unpadded[name].number if unpadded else None)
 
 
 def _array(elements: np.ndarray[Any, Any], name: str) -> Iterator[tuple[str, Value]]:
