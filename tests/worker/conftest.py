@@ -19,14 +19,18 @@ from orch_runtime.worker.view.standalone import standalone_bridge
 def alone(tmp_path):
     """Provide a factory for standalone runs, like ``init()`` under plain Python but without exit hooks."""
     threads = torch.get_num_threads()
+    sessions = []
 
     def make(*, seed=7, shards=4, summary=None, **spec):
         setting = WorkerSettings(JobSpec(JobName("test"), seed=seed, shards=shards, **spec), summary=summary)
         session = Session(setting, standalone_bridge(setting))
+        sessions.append(session)
         session.begin()
         return Run(session)
 
     yield make
+    for session in sessions:
+        session.loops.initial_weights.stop()
     torch.set_num_threads(threads)
 
 

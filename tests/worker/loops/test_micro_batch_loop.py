@@ -189,7 +189,7 @@ def test_a_suspected_mistake_in_the_scripts_training_loop_is_reported_once_if_it
 ):
     found = []
     monkeypatch.setattr("orch_runtime.worker.diagnostics.port_mistakes.listeners", [found.append])
-    mistakes = PortMistakes(lambda text: None, lambda name, value: value)
+    mistakes = PortMistakes(lambda text: None)
     for pair, flag in zip(norms, optimized, strict=True):
         report = StepReport(0, 2, [ShardReport(shard, 0.5, None, norm, {}) for shard, norm in enumerate(pair)])
         mistakes.end_step(report, has_optimized=flag == "1")

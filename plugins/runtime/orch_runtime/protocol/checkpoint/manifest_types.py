@@ -35,6 +35,7 @@ class RunMetadata(TypedDict):
     threads: NotRequired[int]
     start_options: NotRequired[object]  # the JSON of the options that a resumed job inherits
     torch: NotRequired[str]  # PyTorch's version, which the worker adds
+    script_seeds: NotRequired[dict[str, str]]  # by generator; missing if the training ignores the script's seeds
 
 
 class LayoutRow(TypedDict):
@@ -68,9 +69,10 @@ class MetricEntries(TypedDict, total=False):
 
 
 class DecisionEntries(TypedDict, total=False):
-    """The manifest field with the values that all workers have agreed to use, so that a resumed job keeps them."""
+    """The manifest fields that describe the script's set-up, such as the values on which all workers have agreed."""
 
     setup: dict[str, Any]  # see `Decisions`
+    unused_initial_weights: str  # their checksum, if the script has not run its model before the training loop
 
 
 class ExitEntries(TypedDict, total=False):

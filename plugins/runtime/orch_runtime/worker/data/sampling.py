@@ -1,8 +1,8 @@
 """The choice of the order in which an epoch reads its samples, and of how they are grouped into batches.
 
-The order comes from the job's seed, or from a sampler that the script provides. Every worker must get the same order,
-including one that has just joined. So orch seeds the sampler from the job's seed and the epoch, even if the sampler has
-its own generator.
+The order comes from the loader's seed, or from a sampler that the script provides. Every worker must get the same
+order, including one that has just joined. So orch seeds the sampler from the loader's seed and the epoch, even if the
+sampler has its own generator. That generator's seed is a part of the loader's.
 
 If a sampler has a ``set_epoch`` method, orch calls it. The order of such a sampler must depend only on the epoch.
 """
@@ -11,6 +11,7 @@ import sys
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import islice
 from operator import length_hint
@@ -122,7 +123,7 @@ class Sampling:
         ConfigurationError if both `sampler` and `batch_sampler` are set.
         """
         for name, sampler in (("sampler", self.sampler), ("batch_sampler", self.batch_sampler)):
-            for part in _parts(sampler):
+            for part in parts_of(sampler):
                 if not isinstance(part, DistributedSampler):
                     continue
                 if type(part) is not DistributedSampler or length_hint(part.dataset) != self.length:
@@ -161,7 +162,7 @@ class Sampling:
         This is false for a custom sampler without `set_epoch`, because it may keep state from one epoch to the next.
         """
         for sampler in (self.sampler, self.batch_sampler):
-            parts = _parts(sampler)
+            parts = parts_of(sampler)
             plain = all(type(part).__module__ == "torch.utils.data.sampler" for part in parts)
             if not plain and not callable(getattr(sampler, "set_epoch", None)):
                 return False
@@ -216,14 +217,15 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
 def _drawn(sampler: Iterable[Any], seed: int, epoch: int, length: int, *, yields_batches: bool = False) -> list[Any]:
     """Seed `sampler` from `seed` and `epoch`, and return all of its items as a list.
 
-    The global random generators are restored afterwards. `length` is the length of the data set. Raises
+    All random generators are restored afterwards. `length` is the length of the data set. Raises
     ConfigurationError if the sampler is endless, or too long for a list.
     """
     value = seed_of("sampler", seed, epoch)
-    with Generators.now():
+    with Generators.now(), ExitStack() as restored:
         seed_sample(value)
-        for part in _parts(sampler):
+        for part in parts_of(sampler):
             if isinstance(generator := getattr(part, "generator", None), torch.Generator):
+                restored.callback(generator.set_state, generator.get_state())
                 generator.manual_seed(value)
             if callable(set_epoch := getattr(part, "set_epoch", None)):
                 set_epoch(epoch)
@@ -259,7 +261,7 @@ def _declared_length(sampler: Any) -> int:
         return 0
 
 
-def _parts(sampler: Any) -> list[Any]:
+def parts_of(sampler: Any) -> list[Any]:
     """Return `sampler` and the chain of samplers that it wraps."""
     parts: list[Any] = []
     while sampler is not None and all(part is not sampler for part in parts):

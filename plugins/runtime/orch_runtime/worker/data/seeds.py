@@ -1,8 +1,9 @@
 """Random seeds that do not depend on which worker does the work.
 
 The global generators of torch, numpy and Python are reseeded at four points: before each epoch, before each pass, after
-the last pass of each step, and after each loop over batches. Each seed is derived from the job's seed and the position
-in training, such as the step and shard. So a shard gets the same dropout on every worker.
+the last pass of each step, and after each loop over batches. Each seed is derived from the seed of the training
+(see `resume/training_seed.py`) and a position, such as the step and shard. So a shard gets the same dropout on every
+worker.
 
 A seed is the first 8 bytes of a SHA-256 hash, read as a big-endian integer. torch and Python's ``random`` use all 64
 bits. numpy's legacy generator accepts only 32 bits, and gets the upper half.
@@ -17,6 +18,7 @@ import torch
 
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_runtime.worker.devices import accelerator
+from orch_runtime.worker.internals.seed_calls import seed_numpy, seed_python
 
 VERSION = 1
 
@@ -90,8 +92,8 @@ def seed_all(value: int, own: torch.Generator | None = None) -> None:
 def seed_sample(value: int) -> None:
     """Seed the CPU generators of torch, numpy and random. Loading a sample does not use the accelerator."""
     torch.default_generator.manual_seed(value)
-    np.random.seed(value >> 32)
-    random.seed(value)
+    seed_numpy(value >> 32)
+    seed_python(value)
 
 
 class Generators(NamedTuple):

@@ -7,8 +7,6 @@ import sys
 from collections.abc import Callable
 from enum import StrEnum
 
-import torch
-
 from orch_core.contracts.guard import StepReport
 
 EQUAL_STEPS = 5  # in a row, before equal gradients are reported
@@ -41,24 +39,14 @@ class PortMistakes:
     """A detector of typical mistakes in a script that was ported from DistributedDataParallel.
 
     It reports each mistake once by calling `warn`, which adds a warning to the job's summary.
-
-    The callback `decide(name, value)` serves to compare seeds between workers. It submits this worker's value, and
-    returns the first value that any worker has submitted under that name.
     """
 
-    def __init__(self, warn: Callable[[str], None], decide: Callable[[str, int], int]) -> None:
+    def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self._decide = decide
         self._equal_steps = 0  # in a row
         self._exchanges = 0  # since the last optimizer step
         self._windows: list[int] = []  # the exchanges for each of the newest optimizer steps
         self._reported: set[Mistake] = set()
-
-    def check_seed(self) -> None:
-        """Warn if this worker's torch seed differs from the first worker's. Call this only before the first step."""
-        seed = torch.initial_seed()
-        if self._decide("the script's seed", seed) != seed:
-            self._report(Mistake.SEEDS)
 
     def end_step(self, report: StepReport | None, *, has_optimized: bool) -> None:
         """Check a finished step for two mistakes, and warn about a mistake that lasts for several steps.
@@ -72,15 +60,16 @@ class PortMistakes:
         norms = [] if report is None else [shard.gradient_norm for shard in report.shards]
         self._equal_steps = self._equal_steps + 1 if len(norms) > 1 and len({*norms}) == 1 and norms[0] else 0
         if self._equal_steps == EQUAL_STEPS:
-            self._report(Mistake.SAME_GRADIENT)
+            self.report(Mistake.SAME_GRADIENT)
         self._exchanges += 1
         if has_optimized:
             self._windows = [*self._windows, self._exchanges][-EQUAL_WINDOWS:]
             self._exchanges = 0
             if self._windows[0] > 1 and self._windows == self._windows[:1] * EQUAL_WINDOWS:
-                self._report(Mistake.EXCHANGES)
+                self.report(Mistake.EXCHANGES)
 
-    def _report(self, mistake: Mistake) -> None:
+    def report(self, mistake: Mistake) -> None:
+        """Warn about `mistake`, unless it has been reported before."""
         if mistake in self._reported:
             return
         self._reported.add(mistake)

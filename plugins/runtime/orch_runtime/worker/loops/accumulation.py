@@ -116,7 +116,7 @@ class Accumulation:
         loader = inputs.loader
         data = loader.load(loader.task(inputs.start, self._steps.cursor.shards, shard))
         self.put_buffers(inputs.buffers)
-        seed_all(pass_seed(context.spec.seed, inputs.step, shard), context.generator)
+        seed_all(pass_seed(context.seed.value, inputs.step, shard), context.generator)
         pairs = zip(context.prepared.parameters, inputs.requires_grad, strict=True)
         toggled = [parameter for parameter, was_trained in pairs if parameter.requires_grad != was_trained]
         self._steps.gradients.begin_pass(lambda: None)

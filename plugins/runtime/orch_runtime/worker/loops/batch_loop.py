@@ -25,6 +25,7 @@ from orch_runtime.worker.data.seeds import after_seed, seed_all, step_seed
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.passes import PassContext, Passes
+from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
 from orch_runtime.worker.outputs.loop_points import Place
 from orch_runtime.worker.step.stopwatch import LOSS
@@ -41,17 +42,17 @@ class Batches:
     Its length is the number of batches in a whole epoch.
     """
 
-    def __init__(self, loop: BatchLoop, loader: Loader) -> None:
+    def __init__(self, loop: BatchLoop, loader: SeededLoader[Loader]) -> None:
         self._loop = loop
         self._loader = loader
         if isinstance(loader, IndexedLoader):
             loader.inherits_processes = True  # scripts call run.batches() anew in each epoch
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self._loader.get())
 
     def __iter__(self) -> Iterator[Batch]:
-        return self._loop.batches(self._loader)
+        return self._loop.batches(self._loader.get())
 
 
 class Batch:
@@ -238,7 +239,7 @@ class BatchLoop:
                 if not cursor.is_epoch_start:
                     self._unsaved.stop_within_epoch()
                 self.end_if_stopped()
-        seed_all(after_seed(self.context.spec.seed, position.epoch, position.loops_begun), self.context.generator)
+        seed_all(after_seed(self.context.seed.value, position.epoch, position.loops_begun), self.context.generator)
 
     def _begin_loop(self, loader: Loader) -> None:
         """Start a loop over `loader`, and find the first batch to yield.
@@ -459,4 +460,4 @@ class BatchLoop:
         self._watch.enter(OPTIMIZER)
         self.had_gradient = self.had_gradient or passes.had_gradient
         self._samples_read = passes.samples_read
-        seed_all(step_seed(self.context.spec.seed, passes.step), self.context.generator)
+        seed_all(step_seed(self.context.seed.value, passes.step), self.context.generator)

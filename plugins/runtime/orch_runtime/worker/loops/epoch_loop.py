@@ -111,7 +111,7 @@ class Epochs:
                 context.reporter.tell_epoch(position.epoch)
                 context.main_code.reach(Place.EPOCH)
                 context.main_code.arrive()
-                seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
+                seed_all(epoch_seed(context.seed.value, position.epoch), context.generator)
                 yield position.epoch
                 self._guard.check()
                 context.double_resume.check_epoch_end(position.epoch)
@@ -143,7 +143,7 @@ class Epochs:
 
     def _seed_end(self) -> None:
         if self._position.is_own_loop:  # an adapter knows better where its framework's training ends
-            seed_all(end_seed(self._context.spec.seed), self._context.generator)
+            seed_all(end_seed(self._context.seed.value), self._context.generator)
 
     def _end_if_stopped(self, *, is_in_epoch: bool) -> None:
         """End training and raise ScriptStopped, if the job was stopped from outside before training was complete."""

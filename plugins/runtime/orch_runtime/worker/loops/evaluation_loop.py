@@ -19,6 +19,7 @@ from orch_runtime.worker.data.samples import WHOLE
 from orch_runtime.worker.data.seeds import Generators, seed_all, seed_of, slice_seed
 from orch_runtime.worker.devices import accelerator
 from orch_runtime.worker.loops.passes import PassContext
+from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.state.carried_values import Values
 from orch_runtime.worker.step.logged_means import LoggedMeans
 
@@ -34,9 +35,10 @@ class Evaluation:
         print(evaluation.means["accuracy"])
     """
 
-    def __init__(self, context: PassContext, loader: IndexedLoader) -> None:
+    def __init__(self, context: PassContext, loader: SeededLoader[IndexedLoader]) -> None:
         self._context = context
-        self._loader = loader
+        self._seeded = loader
+        self._loader = loader.get()
         self._guard = context.guard
         self._means: Mapping[str, float] | None = None
 
@@ -46,6 +48,7 @@ class Evaluation:
 
     def __iter__(self) -> Iterator[Any]:
         self._means = None
+        self._loader = self._seeded.get()
         return self._run()
 
     @property
@@ -139,7 +142,7 @@ class Evaluation:
             loader.expect([(starts[index], WHOLE) for index in ahead], 1)
             task = loader.task(starts[batch], 1, WHOLE)
             report = context.current_pass.begin(shard, task)
-            seed_all(slice_seed(seed_of("evaluation", context.spec.seed, batch), task.slice.number))
+            seed_all(slice_seed(seed_of("evaluation", context.seed.value, batch), task.slice.number))
             carried.begin(values)
             yield loader.load(task)
             context.guard.check()

@@ -108,7 +108,7 @@ class Gathering:
         host_rng = Generators.now()
         device_rng = accelerator.generator_state()
         try:
-            seed_all(seed_of("map", self._loops.context.spec.seed, self._steps.global_step, index))
+            seed_all(seed_of("map", self._loops.context.seed.value, self._steps.global_step, index))
             return act(item)
         finally:
             self._loops.context.prepared.reshard()  # so that this worker does not differ from one without an item

@@ -37,7 +37,7 @@ from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
 from orch_runtime.worker.diagnostics.unprepared_optimizers import LOST_STATE, UnpreparedOptimizers
 from orch_runtime.worker.diagnostics.unprepared_schedulers import LOST_POSITION, UnpreparedSchedulers
 from orch_runtime.worker.failures.script_errors import ScriptPosition
-from orch_runtime.worker.internals import optimizer_steps
+from orch_runtime.worker.internals import optimizer_steps, seed_calls
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
 from orch_runtime.worker.loops.current_pass import CurrentPass
 from orch_runtime.worker.loops.device_numbers import queued
@@ -53,12 +53,14 @@ from orch_runtime.worker.loops.micro_batch_loop import Steps
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.loops.progress_reporter import Reporter
+from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.resume.initial_weights import InitialWeights
+from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.state.loop_variables import LoopVariables
@@ -67,7 +69,6 @@ from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.step_profiler import StepProfiler
 from orch_runtime.worker.step.stopwatch import Stopwatch
 from orch_runtime.worker.view.control_bridge import ControlBridge
-from orch_runtime.worker.view.decisions import Decisions
 
 SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
 MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
@@ -91,10 +92,10 @@ class LoopSetup:
         steps: StepDriver,
         prepared: Prepared,
         reporter: Reporter,
-        decisions: Decisions,
         outputs: ScriptOutputs,
         device: Callable[[], torch.device],
         initial_weights: InitialWeights,
+        seed: TrainingSeed,
     ) -> None:
         self.initial_weights = initial_weights
         self._source: Any = None  # of the last `run.batches`
@@ -119,12 +120,13 @@ class LoopSetup:
             steps,
             prepared,
             reporter,
-            torch.Generator(),
+            seed,
+            seed.generator,
             self.guard,
             self.position,
             self._pass,
             partial_values,
-            PortMistakes(result_warnings.warn, decisions.decide_for_run),
+            PortMistakes(result_warnings.warn),
             DoubleResume(steps, outputs.attempts),
             KeptVariables(self.variables),
             MainCode(setting, bridge, steps, self.position, outputs),
@@ -216,6 +218,7 @@ class LoopSetup:
         """End the checks of the script's set-up, and return a context in which `step_checks` are active."""
         self.initial_weights.stop()
         with ExitStack() as observers:
+            observers.callback(seed_calls.given.clear)  # a notebook's next training must not inherit them
             for check in step_checks:
                 observers.enter_context(optimizer_steps.observed(check))
             yield
@@ -243,7 +246,9 @@ class LoopSetup:
         self.check()
         if self.position.has_ended:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
-        return Batches(self.batch_loop, self.make_loader(self._open(dataset), batch_size, **options))
+        read_seed = partial(self.context.seed.of_loader, None, options.get("sampler"), options.get("batch_sampler"))
+        make = partial(self.make_loader, self._open(dataset), batch_size, **options)
+        return Batches(self.batch_loop, SeededLoader(read_seed, make))
 
     def _open(self, source: Any) -> Any:
         """Return the data set for `source`, which is either a data set or a path or URL that a plugin opens.
@@ -262,21 +267,25 @@ class LoopSetup:
     def make_evaluation(self, dataset: Any, batch_size: int, **options: Any) -> Evaluation:
         """Return the iterable of ``run.evaluate``. Raises ConfigurationError for an IterableDataset."""
         self.check()
-        loader = self.make_loader(plugins.installed().open_dataset(dataset), batch_size, shuffle=False, **options)
+        make = partial(self._make_evaluation_loader, plugins.installed().open_dataset(dataset), batch_size, **options)
+        return Evaluation(self.context, SeededLoader(lambda: self.context.seed.value, make))
+
+    def _make_evaluation_loader(self, dataset: Any, batch_size: int, seed: int, **options: Any) -> IndexedLoader:
+        loader = self.make_loader(dataset, batch_size, seed, shuffle=False, **options)
         if not isinstance(loader, IndexedLoader):
             raise ConfigurationError(
                 "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
                 "or loop over run.loader(dataset, ...) under torch.no_grad()"
             )
-        return Evaluation(self.context, loader)
+        return loader
 
-    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> Loader:
+    def make_loader(self, dataset: Any, batch_size: int, seed: int, **options: Any) -> Loader:
         """Create the data loader for `dataset`.
 
         The installed plugins are asked first. If none handles `dataset`, the built-in loader for map-style data sets is
         used.
         """
-        options |= {"batch_size": batch_size, "seed": self.context.spec.seed, "device": self._device()}
+        options |= {"batch_size": batch_size, "seed": seed, "device": self._device()}
         loader: Loader | None = plugins.installed().make_loader(dataset, options, self.steps, self.context.prepared)
         if loader is None and isinstance(dataset, IterableDataset):
             raise PluginError(plugins.missing("loader", "streams"))

@@ -34,7 +34,7 @@ class Steps:
     def __iter__(self) -> Iterator[TrainingStep]:
         loop = self._loop
         for _ in self._epochs:
-            for batch in loop.batches(MicroBatchIndices(self._micro_batches, loop.context.spec.seed), CALL):
+            for batch in loop.batches(MicroBatchIndices(self._micro_batches, loop.context.seed.value), CALL):
                 yield TrainingStep(loop, batch, is_last=batch.step + 1 >= self._count)
                 if not (loop.inner_done or loop.in_inner):
                     raise loop.context.guard.wrong(ONE_LOOP)
@@ -70,7 +70,7 @@ class TrainingStep:
             logged = LoggedMeans()
             assert report is not None
             for index in indices:
-                seed_all(micro_batch_seed(context.spec.seed, index), context.generator)
+                seed_all(micro_batch_seed(context.seed.value, index), context.generator)
                 yield index
                 logged.log(report.read_logged(), 1.0)
                 report.logged.clear()

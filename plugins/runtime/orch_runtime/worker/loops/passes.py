@@ -33,6 +33,7 @@ from orch_runtime.worker.loops.main_code import MainCode
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.progress_reporter import Reporter
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
+from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
 from orch_runtime.worker.state.prepared import Prepared
@@ -48,6 +49,7 @@ class PassContext:
     steps: StepDriver
     prepared: Prepared
     reporter: Reporter
+    seed: TrainingSeed
     generator: Generator
     guard: LoopGuard
     position: LoopPosition
@@ -187,7 +189,7 @@ class Passes:
             self.close()
         else:
             self.drop()
-            seed_all(pass_seed(self._context.spec.seed, self.step, Shard(0)), self._context.generator)
+            seed_all(pass_seed(self._context.seed.value, self.step, Shard(0)), self._context.generator)
         self._context.reporter.note(None)
 
     @property
@@ -213,7 +215,7 @@ class Passes:
         if not late:
             steps.contributions.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))
-        seed = slice_seed(pass_seed(self._context.spec.seed, self.step, task.shard), task.slice.number)
+        seed = slice_seed(pass_seed(self._context.seed.value, self.step, task.shard), task.slice.number)
         seed_all(seed, self._context.generator)
         if not loader.transfer_began_ns:
             self._watch.enter(FORWARD)

@@ -91,10 +91,10 @@ class ReplaySession(Session):
         loops.batch_loop.passes_of = self._passes_of
         loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
 
-    def begin(self, *, seeds: bool = True) -> None:
+    def begin(self, *, seeds: bool = True, seed: int | None = None) -> None:
         if hasattr(self._observer, "select_device"):  # the plugin of release 0.1.1 lacks it
             self._observer.select_device()
-        super().begin(seeds=seeds)
+        super().begin(seeds=seeds, seed=seed)
 
     def run_script(self) -> None:
         """Run the original job's script in this process to recompute its steps, until it ends or raises an error."""

@@ -282,7 +282,7 @@ class AdapterSession:
 
     def seed_end(self) -> None:
         """Seed the generators for the code after training, so that it draws the same numbers if it runs again."""
-        self.seed_generators(end_seed(self._session.seed))
+        self.seed_generators(end_seed(self.spec.seed))
 
     @property
     def host_devices(self) -> tuple[Device, ...]:

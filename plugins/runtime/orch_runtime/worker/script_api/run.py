@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
+from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -33,20 +34,28 @@ _run: Run | None = None
 _first_init: CellCall | None = None
 
 
-def init() -> Run:
+def init(seed: int | None = None) -> Run:
     """Seed the random generators, and return the training run of this process.
 
-    Call this before you build the model: it seeds torch, NumPy and random with the job's seed. Under ``orch run`` the
-    process is one of the job's workers. Under plain ``python`` it is a job with a single worker. Later calls return the
-    same run and do not seed again, except that a notebook's cell gets a new run when it is run again.
+    Call this before you build the model: it seeds torch, NumPy and random, except those that the script has seeded. The
+    order of the samples and the random numbers of training depend on both the script's seed and ``--seed``.
+
+    Under ``orch run`` the process is one of the job's workers. Under plain ``python`` it is a job with a single worker.
+    Later calls return the same run and do not seed again without `seed`, except that a notebook's cell gets a new run
+    when it is run again.
+
+    Args:
+        seed: The script's own seed, for torch, NumPy and random.
 
     Returns:
         The one :class:`Run` of this process.
 
     Raises:
-        ConfigurationError: An ``ORCH_*`` environment variable has an invalid value.
+        ConfigurationError: `seed` or an ``ORCH_*`` environment variable has an invalid value.
     """
     global _run, _first_init
+    if seed is not None and not (isinstance(seed, Integral) and 0 <= int(seed) < 2**63):
+        raise ConfigurationError(f"orch.init(seed={seed!r}): give a whole number from 0 to 2**63 - 1")
     session = current()._session
     call = CellCall.of(sys._getframe(1))
     is_idle = session.setting.alone and not session.loops.position.in_epochs
@@ -56,7 +65,7 @@ def init() -> Run:
     run = current()
     _first_init = _first_init or call
     refusals.note_init()
-    run._session.begin()
+    run._session.begin(seed=None if seed is None else int(seed))
     return run
 
 
@@ -138,8 +147,8 @@ class Run:
 
     @property
     def seed(self) -> int:
-        """The job's random seed, equal on all workers."""
-        return self._session.seed
+        """The seed given to ``orch.init``, or else the job's ``--seed``."""
+        return self._session.seed.declared
 
     @property
     def shards(self) -> int:
@@ -366,7 +375,7 @@ class Run:
             dataset: A map-style or iterable data set, or a DataLoader, whose data set and arguments are then used.
             batch_size: The global batch size, over all workers. The default is 1; an iterable data set has no default.
             shuffle: Whether to read a map-style data set in a new random order in each epoch. The default is False.
-            sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
+            sampler: As for a DataLoader, but seeded anew in each epoch. It must not be a DistributedSampler.
             batch_sampler: Like `sampler`, but yields whole global batches.
             num_workers: The number of data-loading processes of each worker. With 0, the worker loads the data itself.
             collate_fn: Combines the samples of one shard.
@@ -375,7 +384,7 @@ class Run:
             timeout: Ignored.
             worker_init_fn: Called in each data-loading process with that process's number.
             multiprocessing_context: Ignored: data-loading processes are always forked.
-            generator: Ignored: orch seeds the order and each sample itself.
+            generator: Its seed changes the order and the samples' random numbers. orch does not draw from it.
             prefetch_factor: Ignored: orch decides what is loaded ahead.
             persistent_workers: Whether to keep the data-loading processes between epochs.
 
@@ -401,6 +410,7 @@ class Run:
             "batch_sampler": batch_sampler,
             "collate_fn": collate_fn,
             "worker_init_fn": worker_init_fn,
+            "generator": generator,
         }
         given: dict[str, Any] = {name: value for name, value in options.items() if value}
         given |= {name: value for name, value in objects.items() if value is not None}
@@ -437,7 +447,7 @@ class Run:
             batch_size: The global batch size, over all workers.
             shuffle: Whether to shuffle. Unlike with a DataLoader, a map-style data set is shuffled unless this is
                 False.
-            sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
+            sampler: As for a DataLoader, but seeded anew in each epoch. It must not be a DistributedSampler.
             batch_sampler: Like `sampler`, but yields whole global batches.
             collate_fn: Combines the samples of one shard.
             num_workers: The number of data-loading processes of each worker. With 0, the worker loads the data itself.
@@ -618,6 +628,7 @@ class Run:
         Raises:
             LoopError: The method is called in a pass.
         """
+        self._session.seed.may_have_branched = True
         with self._session.outputs.for_job():
             return self._session.gathering.once(act)
 

@@ -30,6 +30,7 @@ from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.local import local_ranks
 from orch_runtime.local.temporary_places import hosts_vanish
 from orch_runtime.patch_registry import Patch
+from orch_runtime.protocol.checkpoint.manifest_types import Manifest
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker.checkpoint.other_places import OtherPlaces
@@ -38,10 +39,11 @@ from orch_runtime.worker.checkpoint.save_once import FileSaver
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.data.seeds import seed_all
 from orch_runtime.worker.devices import accelerator, device_selection
+from orch_runtime.worker.diagnostics.port_mistakes import Mistake
 from orch_runtime.worker.failures import script_errors
 from orch_runtime.worker.failures.device_guard import DeviceGuard
 from orch_runtime.worker.failures.failure_save import FailureSave
-from orch_runtime.worker.internals import version_checks
+from orch_runtime.worker.internals import seed_calls, version_checks
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
 from orch_runtime.worker.loops.progress_reporter import Reporter
@@ -51,6 +53,7 @@ from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.resume import loaded_options
 from orch_runtime.worker.resume.initial_weights import NO_LOOP, InitialWeights
+from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.script_api import last_logs
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.carried_values import Carried, CarriedValues, Values
@@ -88,7 +91,6 @@ class Session:
         self.setting = setting
         self.pid = os.getpid()
         self.guard = guard  # None under plain Python
-        self.seed = setting.spec.seed
         self.prepared = Prepared()
         spec = setting.spec
         self._run_metadata = starts.run_metadata_of(spec, setting.started_at) | {"torch": torch.__version__}
@@ -117,7 +119,9 @@ class Session:
         )
         result_warnings.send_to(self.decisions.warn)
         loaded_options.begin()
-        self._checkpoints.parts.decisions = self.decisions.for_manifest
+        self.seed = TrainingSeed(setting, self.decisions, self._run_metadata, self._origin, lambda: self.steps.started)
+        initial_weights = InitialWeights(self.prepared, self.decisions, self._origin)
+        self._checkpoints.parts.decisions = lambda: self.decisions.for_manifest() | initial_weights.for_manifest()
         self._checkpoints.reader.decided = lambda: bridge.decided
         self._checkpoints.reader.verifies_blocks = setting.alone
         self.carried = CarriedValues(lambda: self.device)
@@ -151,10 +155,10 @@ class Session:
             self.steps,
             self.prepared,
             self.reporter,
-            self.decisions,
             self.outputs,
             lambda: self.device,
-            InitialWeights(self.prepared, self._checkpoint_step),
+            initial_weights,
+            self.seed,
         )
         self.mesh = loops.context.mesh
         self.generator = loops.context.generator
@@ -163,6 +167,7 @@ class Session:
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = False
+        self._mentions_seed = False
         self._warned: set[str] = set()
         self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: Start | None = None
@@ -177,7 +182,9 @@ class Session:
 
         This installs a hook that explains uncaught exceptions, and another that writes the job's summary at exit.
         """
+        seeds = seed_calls.so_far()
         session = cls(setting, standalone_bridge(setting))
+        seed_calls.given.update(seeds)
         session.reporter.summary.check()
         previous = sys.excepthook
 
@@ -197,11 +204,11 @@ class Session:
         atexit.register(session._at_exit)
         return session
 
-    def begin(self, *, seeds: bool = True) -> None:
+    def begin(self, *, seeds: bool = True, seed: int | None = None) -> None:
         """Do the work of ``orch.init()``: check the library versions and the device, and seed the generators.
 
         Plugins for frameworks such as Lightning pass `seeds=False`, so that the script's own seed stays in effect. Only
-        the first call does anything.
+        the first call does anything, except that any call may give the script's `seed`.
         """
         if not self._begun:
             self.warn_once(version_checks.check_versions())
@@ -212,22 +219,25 @@ class Session:
             self._run_metadata["source"] = None if source is None else manifests.digest(source)
             if re.search(rb"\.(is_main\b|once\()", source or b""):
                 self.set_main_duties(MainDuties.END)
+            self._mentions_seed = bool(re.search(rb"(torch\.manual_|random\.|set_)seed\(", source or b""))
             torch.set_num_threads(self.setting.spec.threads)
             if self.guard is not None:
                 self.guard.check()
-            if seeds:
-                self.seed_all()
             if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
                 self._agreed_start = ranks.decided("orch.init()", self._read_start)
-            if seeds and self.setting.spec.resume and self.is_main:
-                self.loops.initial_weights.start()
+            if seeds:
+                self.seed.begin()
+            if seeds and self.setting.spec.checkpoint and self.is_main:
+                self.loops.initial_weights.start(is_resumed=bool(self.setting.spec.resume))
             self._bridge.tell(activity="building the model")
+        if seed is not None:
+            self.seed.declare(seed)
 
     def check_own_loop(self) -> None:
         """Check the job's settings for a script that has its own training loop instead of using a framework.
 
-        Raises ConfigurationError if ``--per-worker-batches`` is set, which is only for frameworks. In a new job, this
-        also warns if the workers have different random seeds.
+        Raises ConfigurationError if ``--per-worker-batches`` is set, which is only for frameworks. This also fixes the
+        seed of the training, and in a new job warns if the workers have different seeds.
         """
         if self.setting.spec.per_worker_batches:
             raise ConfigurationError(
@@ -235,9 +245,13 @@ class Session:
                 "run.loader() or run.batches() the global batch size"
             )
         self.loops.position.is_own_loop = True
+        if not self.uses_own_api:
+            return
+        self.loops.initial_weights.end_setup()
+        is_seeded_alike = self.seed.fix(may_be_seeded=self._mentions_seed)
         is_alone = self.setting.alone or self.setting.spec.procs_per_worker > 1
-        if self.uses_own_api and not (is_alone or self.setting.spec.resume or self._bridge.job_runs()):
-            self.loops.context.mistakes.check_seed()
+        if not (is_seeded_alike or is_alone or self.setting.spec.resume or self._bridge.job_runs()):
+            self.loops.context.mistakes.report(Mistake.SEEDS)
 
     def warn_once(self, warnings: Iterable[str]) -> None:
         """Print those of `warnings` that have not been printed before.
@@ -260,8 +274,8 @@ class Session:
 
     def seed_all(self) -> None:
         """Seed all generators with the job's seed, as every worker does when it starts."""
-        seed_all(self.seed % 2**64, self.generator)
-        accelerator.seed(self.seed % 2**64, early=True)
+        seed_all(self.setting.spec.seed % 2**64, self.generator)
+        accelerator.seed(self.setting.spec.seed % 2**64, early=True)
 
     # ---------------------------------------------------------------- for the script
 
@@ -314,6 +328,15 @@ class Session:
         names = (self._agreed_start or self._read_start()).checkpoints
         return self._checkpoints.reader.first_step(names) if names else GlobalStep(0)
 
+    def _origin(self) -> Manifest | None:
+        """Return the manifest of the checkpoint that this worker is going to restore, or None."""
+        names = (self._agreed_start or self._read_start()).checkpoints
+        try:
+            origin = self._checkpoints.reader.origin(names)
+        except Exception:  # noqa: BLE001 - a store plugin may raise anything, and loading the checkpoint reports it
+            return None
+        return None if origin is None else origin[0]
+
     def _read_start(self) -> Start:
         if not self._bridge.job_runs():
             return Start()
@@ -330,6 +353,7 @@ class Session:
         At startup, orch can only guess from the source code whether the script will read that attribute.
         """
         if self.uses_own_api and not torch.compiler.is_compiling() and self.pid == os.getpid():
+            self.seed.may_have_branched = True
             self.loops.context.main_code.note_read(sys._getframe(2))
 
     def prepare(self, *objects: Any) -> None:
@@ -437,7 +461,7 @@ class Session:
             spec.sync,
             layout,
             buffers,
-            seed=spec.seed,
+            seed=self.seed.value if self.loops.position.is_own_loop else spec.seed,
             shards=spec.shards,
             weights=self.prepared.parameters,
             carries=bool(self.carried.names),

@@ -155,6 +155,10 @@ class Decisions:
         if not self._is_local:
             self._bridge.wake()
 
+    def is_recorded(self, name: str) -> bool:
+        """Return whether this worker knows of a value that any worker of this run has given to `record` for `name`."""
+        return name in self._known
+
     def warn(self, text: str, *, is_lasting: bool = True) -> None:
         """Print the warning `text` and send it to the leader, unless the same warning was given before.
 
