@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_runtime.worker.internals import import_effects
+from orch_runtime.worker.internals import import_effects, seed_calls
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,7 @@ def test_an_import_is_flagged_as_unsafe_to_preload_if_its_side_effects_would_dif
     code, reasons, monkeypatch, tmp_path
 ):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(seed_calls, "_listener", None)  # an earlier test's run would pass the seed on to torch
     for name in import_effects.VARIABLES:
         monkeypatch.delenv(name, raising=False)
     found = []

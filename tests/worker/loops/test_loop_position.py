@@ -231,7 +231,8 @@ def test_a_weighted_sampler_draws_different_samples_in_each_epoch_but_the_same_o
     first = once()
     used = torch.Generator().manual_seed(3)
     torch.rand(5, generator=used)
-    assert first == once() == once(generator=used)
+    assert first == once() == once(generator=torch.Generator())
+    assert first != once(generator=used) == once(generator=torch.Generator().manual_seed(3))
     assert first[0] != first[1]
     for epoch in first:
         rare = sum(i < 2 for batch in epoch for i in batch)

@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import NEWEST, JobSpec
+from orch_runtime.api.probe import disown_seeds
 from orch_runtime.protocol.sharding.sample_order import epoch_order
 from orch_runtime.worker.data.seeds import pass_seed
 from orch_runtime.worker.internals import seed_calls
@@ -177,3 +178,12 @@ def test_seeds_from_before_orch_was_loaded_are_read_from_the_generators(seed):
     seed_calls.seed_numpy(None)
     seed_calls.seed_python(None)
     assert seed_calls.read_from_generators() == {}
+
+
+def test_the_seeds_that_orch_check_gives_to_plain_python_are_not_the_scripts():
+    seed_calls.watch()
+    torch.manual_seed(7)
+    np.random.seed(0)
+    random.seed(3)
+    disown_seeds(7)
+    assert seed_calls.so_far() == {"python": "3"}

@@ -59,6 +59,7 @@ def seed_like_a_worker(seed: int) -> None:
     random.seed(seed)
     after_import("numpy.random", lambda module: module.seed(seed >> 32))
     after_import("torch", lambda torch: torch.manual_seed(seed))
+    after_import("torch", lambda _: runtime.disown_seeds(seed))
 
 
 def vary(recorder: Recorder) -> None:

@@ -126,6 +126,19 @@ def unobserved_files() -> AbstractContextManager[None]:
     return unobserved()
 
 
+def disown_seeds(seed: int) -> None:
+    """Keep the seeds that the caller has derived from the job's `seed` from counting as the script's own.
+
+    Call this under plain Python when torch has just been imported and seeded.
+    """
+    from orch_runtime.worker.internals import seed_calls
+
+    derived = {seed_calls.TORCH: str(seed), seed_calls.PYTHON: str(seed), seed_calls.NUMPY: str(seed >> 32)}
+    own = seed_calls.so_far().items() - derived.items()
+    seed_calls.watch()
+    seed_calls.given.update(own)
+
+
 def vary_seeds(imports: ImportHooks) -> None:
     """Make each shard use different random seeds than in a normal run.
 

@@ -98,7 +98,7 @@ _DECLARATIONS = (
     ),
     Flag(
         "--seed", "S", Group.COMMON, Secrecy.PUBLIC, Resume.KEPT,
-        "Seed of all random numbers.",
+        "Seed of all random numbers; a seed in the script counts too.",
         field="seed", check=checks.seed, variable="ORCH_SEED", affects_weights=True,
     ),
     Flag(

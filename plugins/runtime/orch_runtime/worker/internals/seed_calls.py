@@ -17,6 +17,7 @@ from orch_runtime.patch_registry import Patch
 
 PATCH = Patch(
     "torch.manual_seed",
+    "torch.random.manual_seed",
     "numpy.random.seed",
     "random.seed",
     reason="Notices the script's own seeds, which decide the order of the samples and the random numbers of training.",
@@ -34,22 +35,26 @@ seed_python = random.seed
 #: The script's latest seed for each generator that it has seeded, as text.
 given: dict[str, str] = {}
 _listener: WeakMethod[Callable[[], None]] | None = None
+_is_watching = False
 
 
-def watch(listener: Callable[[], None]) -> None:
+def watch(listener: Callable[[], None] | None = None) -> None:
     """Start a new record, and call the method `listener` after each of the script's calls, in place of earlier ones."""
-    global _listener
-    if _listener is None:
-        PATCH.wrap(torch, "manual_seed", partial(_record, TORCH))
+    global _listener, _is_watching
+    if not _is_watching:
+        # Dynamo protects `torch.manual_seed` from being compiled only if both names are the same function.
+        aliases = (torch.random,) if torch.manual_seed is torch.random.manual_seed else ()
+        PATCH.replace_function("manual_seed", partial(_record, TORCH), torch, *aliases)
         PATCH.replace_function("seed", partial(_record, NUMPY), np.random)
         PATCH.replace_function("seed", partial(_record, PYTHON), random)
-    _listener = WeakMethod(listener)
+    _is_watching = True
+    _listener = None if listener is None else WeakMethod(listener)
     given.clear()
 
 
 def so_far() -> dict[str, str]:
     """Return the seeds that the script has given, also if nothing was watching, as under plain Python."""
-    return read_from_generators() if _listener is None else dict(given)
+    return dict(given) if _is_watching else read_from_generators()
 
 
 def read_from_generators() -> dict[str, str]:
