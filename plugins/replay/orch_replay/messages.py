@@ -40,6 +40,7 @@ class Orders:
     witness: tuple[int, ...] = ()  # the cursor of the checkpoint at `stop`, if the samples may be predicted
     device: int | None = None  # the index of the accelerator that the user has chosen
     job_is_running: bool = False
+    ignores_script_seeds: bool = False  # the job began under a release in which only `--seed` counted
 
 
 @dataclass(frozen=True, slots=True)

@@ -168,10 +168,11 @@ class Replay:
     ) -> Generator[Message]:
         """Run the legs one after the other, until one fails, and yield their messages."""
         handed_over = None
+        is_old = any("script_seeds" not in one.manifest for one in self._record.checkpoints.values())
         for leg, following in zip(planned, [*planned[1:], None], strict=True):
             folder = next(self._folders)
             start = handed_over if leg.needs_hand_over else leg.start
-            orders = Orders(leg.spec, leg.started_at, leg.first, leg.stop, start, **more)
+            orders = Orders(leg.spec, leg.started_at, leg.first, leg.stop, start, ignores_script_seeds=is_old, **more)
             orders = replace(orders, inspects=inspects and following is None, job_is_running=self._record.is_running)
             if following is not None and following.needs_hand_over:
                 orders = replace(orders, hand_over=str(folder / SHARED / "state"))

@@ -159,7 +159,7 @@ def test_a_resumed_job_uses_the_present_seed_of_its_script(start, tmp_path, seed
 
 def test_a_training_from_an_earlier_release_keeps_ignoring_the_seed_of_its_script(start, tmp_path, capsys):
     first = start(checkpoint=str(tmp_path))
-    first._session.seed._ignore_script()  # its manifests are then like those of earlier releases
+    first._session.seed.ignore_script()  # its manifests are then like those of earlier releases
     train(first)
     for epochs in (2, 3):
         resumed = start(lambda: torch.manual_seed(1), checkpoint=str(tmp_path), resume=(NEWEST,))
@@ -187,3 +187,14 @@ def test_the_seeds_that_orch_check_gives_to_plain_python_are_not_the_scripts():
     random.seed(3)
     disown_seeds(7)
     assert seed_calls.so_far() == {"python": "3"}
+
+
+def test_a_loader_with_another_seed_than_on_other_workers_is_refused(start, monkeypatch):
+    run = start()
+    run.prepare(nn.Linear(1, 1))
+    epochs = iter(run.epochs(1))
+    next(epochs)
+    run._session.seed.compares_loader = True  # as in a new job with several workers
+    monkeypatch.setattr(run._session.decisions, "decide_for_run", lambda name, value: value + 1)
+    with pytest.raises(ConfigurationError, match="seeded the generator of a loader or sampler differently"):
+        list(LOADERS["argument"](run, 1))

@@ -52,7 +52,9 @@ class Batches:
         return len(self._loader.get())
 
     def __iter__(self) -> Iterator[Batch]:
-        return self._loop.batches(self._loader.get())
+        loader = self._loader.get()
+        self._loop.context.seed.check_loader(self._loader.seed)
+        return self._loop.batches(loader)
 
 
 class Batch:

@@ -11,11 +11,11 @@ class SeededLoader[L: Loader]:
     def __init__(self, read_seed: Callable[[], int], make: Callable[[int], L]) -> None:
         self._read_seed = read_seed
         self._make = make
-        self._seed = read_seed()
-        self._loader = make(self._seed)
+        self.seed = read_seed()
+        self._loader = make(self.seed)
 
     def get(self) -> L:
-        if (seed := self._read_seed()) != self._seed:
+        if (seed := self._read_seed()) != self.seed:
             self._loader = self._make(seed)
-            self._seed = seed
+            self.seed = seed
         return self._loader

@@ -130,6 +130,7 @@ class TrainingLoader:
         models = self._loops.context.prepared.models
         if models and not any(model.training for model in models) and loader_use.skips_backward(caller):
             return self._read_without_training(TRAINS_IN_EVAL)
+        self._loops.context.seed.check_loader(self._read_seed())
         return self._loops.iterations(self._current())
 
     def _look(self) -> Iterator[Any]:

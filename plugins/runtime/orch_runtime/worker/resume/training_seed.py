@@ -35,6 +35,10 @@ IGNORED = (
     "orch: this training began under a release that ignored the script's own seed, so the order of the samples and the "
     "random numbers of training still follow --seed alone"
 )
+LOADERS_DIFFER = (
+    "the workers have seeded the generator of a loader or sampler differently, as with `seed + rank`, but they share "
+    "each batch and need the same order of samples: give it the same seed on all of them"
+)
 
 
 class TrainingSeed:
@@ -48,6 +52,7 @@ class TrainingSeed:
     Attributes:
         generator: The script's ``run.generator``.
         declared: The argument of ``orch.init(seed=...)``, or else the job's seed.
+        compares_loader: All workers will begin with the same loop over batches, and it is still to come.
         may_have_branched: The workers may be running different code, after ``run.is_main`` or ``run.once``.
     """
 
@@ -71,6 +76,7 @@ class TrainingSeed:
         self._has_begun = False
         self._fixed: int | None = None
         self._counts_script = True
+        self.compares_loader = False
         self._used = {self._job_seed % 2**64}  # the seeds that orch has given to torch
         run_metadata["script_seeds"] = {}
         seed_calls.watch(self._follow_script)
@@ -94,6 +100,13 @@ class TrainingSeed:
         own += [part.seed for part in parts if isinstance(part, DistributedSampler) and part.seed]
         counted = (str(seed) for seed in own if seed != UNSEEDED and self._counts_script)
         return combined(self.value, counted)
+
+    def check_loader(self, seed: int) -> None:
+        """Raise ConfigurationError if another worker has a different `seed` for the first loader that trains."""
+        is_due = self.compares_loader and seed != self.value
+        self.compares_loader = False
+        if is_due and self._decisions.decide_for_run("the loader's seed", seed) != seed:
+            raise ConfigurationError(LOADERS_DIFFER)
 
     def begin(self) -> None:
         """Seed the generators for ``orch.init()``, except those that the script has seeded itself."""
@@ -129,7 +142,7 @@ class TrainingSeed:
 
         seeds = local_ranks.current().decided("run.epochs()", agree)
         if seeds is None:
-            self._ignore_script()
+            self.ignore_script()
             if own and not (self._setting.place or self._setting.local_rank):
                 print(IGNORED, file=sys.stderr, flush=True)
         else:
@@ -159,9 +172,10 @@ class TrainingSeed:
         if self._origin is None or self._setting.place == 0:  # the checkpoint may be on the main worker's host only
             counts = self._decisions.follow_main("the script's seeds count", counts)
         if not counts:
-            self._ignore_script()
+            self.ignore_script()
 
-    def _ignore_script(self) -> None:
+    def ignore_script(self) -> None:
+        """Follow the rule of releases before 0.2.0, in which only the job's seed counts."""
         self._counts_script = False
         self._run_metadata.pop("script_seeds", None)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
-from numbers import Integral
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -54,7 +53,7 @@ def init(seed: int | None = None) -> Run:
         ConfigurationError: `seed` or an ``ORCH_*`` environment variable has an invalid value.
     """
     global _run, _first_init
-    if seed is not None and not (isinstance(seed, Integral) and 0 <= int(seed) < 2**63):
+    if seed is not None and not (hasattr(seed, "__index__") and 0 <= seed < 2**63):
         raise ConfigurationError(f"orch.init(seed={seed!r}): give a whole number from 0 to 2**63 - 1")
     session = current()._session
     call = CellCall.of(sys._getframe(1))

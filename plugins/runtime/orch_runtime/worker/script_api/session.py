@@ -250,7 +250,9 @@ class Session:
         self.loops.initial_weights.end_setup()
         is_seeded_alike = self.seed.fix(may_be_seeded=self._mentions_seed)
         is_alone = self.setting.alone or self.setting.spec.procs_per_worker > 1
-        if not (is_seeded_alike or is_alone or self.setting.spec.resume or self._bridge.job_runs()):
+        is_new_job = not (is_alone or self.setting.spec.resume or self._bridge.job_runs())
+        self.seed.compares_loader = is_new_job
+        if is_new_job and not is_seeded_alike:
             self.loops.context.mistakes.report(Mistake.SEEDS)
 
     def warn_once(self, warnings: Iterable[str]) -> None:
