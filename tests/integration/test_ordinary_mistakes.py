@@ -95,7 +95,7 @@ def test_a_resumed_script_that_only_tests_is_told_to_export_the_checkpoint(tmp_p
     ended, _ = run_job(tmp_path, "--resume", epochs=3, setup="model(data); raise SystemExit")
     assert ended.code == 2, ended.output
     assert "orch checkpoint export" in ended.summary["failure"]["message"]
-    assert ended.output.count("orch: the script runs its model before run.epochs()") == 1, ended.output
+    assert "the resumed script runs its model before run.epochs()" in ended.summary["failure"]["message"], ended.output
 
 
 OTHER_DATA = 'if not worker.endswith(".1"):\n    data = torch.utils.data.Subset(data, range(47, -1, -1))'

@@ -66,12 +66,15 @@ class InitialWeights:
         self._decisions = decisions
         self._read_origin = read_origin
         self._is_resumed = False
+        self._warns = False
         self._checksum = ""  # of the weights at the end of the set-up
         self._handle: RemovableHandle | None = None
         self._called: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()  # by id
         self._trained: set[int] = set()  # the ids of the prepared modules that contain trainable parameters
 
-    def start(self, *, is_resumed: bool) -> None:
+    def start(self, *, is_resumed: bool, warns: bool) -> None:
+        """Begin to observe. Every worker may end the job, but only one `warns`."""
+        self._warns = warns
         self._is_resumed = is_resumed
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
         self._handle = PATCH.hook(register_module_forward_pre_hook, self._before_forward)
@@ -119,7 +122,8 @@ class InitialWeights:
         step = manifests.global_step(origin)
         if origin.get("unused_initial_weights") == _checksum(self._prepared.models):  # the script has loaded no others
             raise ConfigurationError(ONLY_IN_RESUME.format(step=step))
-        result_warnings.warn(WARNING.format(step=step), is_lasting=False)
+        if self._warns:
+            result_warnings.warn(WARNING.format(step=step), is_lasting=False)
 
 
 def _checksum(models: Sequence[nn.Module]) -> str:

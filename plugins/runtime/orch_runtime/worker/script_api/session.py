@@ -227,8 +227,8 @@ class Session:
                 self._agreed_start = ranks.decided("orch.init()", self._read_start)
             if seeds:
                 self.seed.begin()
-            if seeds and self.setting.spec.checkpoint and self.is_main:
-                self.loops.initial_weights.start(is_resumed=bool(self.setting.spec.resume))
+            if seeds and self.setting.spec.checkpoint and not self.setting.local_rank:
+                self.loops.initial_weights.start(is_resumed=bool(self.setting.spec.resume), warns=self.is_main)
             self._bridge.tell(activity="building the model")
         if seed is not None:
             self.seed.declare(seed)
