@@ -9,15 +9,15 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from orch_adapters import trial
-from orch_adapters.evidence import FIRST_TRIALS, Evidence
-from orch_adapters.object_changes import Snapshot
-from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.script_variables import ScriptObjects
-from orch_adapters.trial_passes import TrialPasses
 from orch_runtime.worker.script_api.adapter_session import AdapterSession
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.trials import trial
+from orch_runtime.worker.trials.evidence import FIRST_TRIALS, Evidence
+from orch_runtime.worker.trials.outcomes import Outcome, Piece
+from orch_runtime.worker.trials.trial_passes import TrialPasses
+from orch_runtime.worker.variables.object_changes import Snapshot
+from orch_runtime.worker.variables.script_variables import ScriptObjects
 
 pytestmark = pytest.mark.slow
 

@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import nn
 
-from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.trial_passes import TrialPasses
 from orch_runtime.worker.script_api.adapter_session import AdapterSession
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.trials.outcomes import Outcome, Piece
+from orch_runtime.worker.trials.trial_passes import TrialPasses
 
 
 @pytest.mark.parametrize("is_full", [False, True])

@@ -39,7 +39,7 @@ def old_time() -> None:
 
 def lost_tensor() -> None:
     """List a tensor under the first name found, and leave it out of a module if a loop variable has named it."""
-    from orch_adapters.script_variables import _Walk
+    from orch_runtime.worker.variables.script_variables import _Walk
 
     def visit(self: _Walk, path: Any, value: Any) -> None:
         self._ids = {}

@@ -29,7 +29,6 @@ from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.collectives.calls import call_at, current_collectives, reduced
 from orch_adapters.custom_loop import CustomLoop
-from orch_adapters.iterator_positions import count_of, idle_iterators
 from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
 from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, settle, warn_of_other_path
@@ -39,14 +38,10 @@ from orch_adapters.logged_values import curve_name, record_evaluation, record_lo
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
-from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.order_generators import agree_on_order, derived_generator
-from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.plain_copies import MixedIn, Override, StandsIn
 from orch_adapters.process_count import gpus_of_script
 from orch_adapters.rank_state import RankObjects, RankState
-from orch_adapters.script_state import EarlierState, EarlierVariables, fingerprints, listed
-from orch_adapters.script_variables import scopes_of
 from orch_adapters.shard_checksums import checksum_share
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.step_layout import MicroBatchLoader
@@ -62,6 +57,18 @@ from orch_runtime.api.training import (
     readers,
     sample_checksum,
     shift_readers,
+)
+from orch_runtime.api.trials import Outcome, Piece, count_tokens
+from orch_runtime.api.variables import (
+    APPEND,
+    EarlierState,
+    EarlierVariables,
+    Snapshot,
+    count_of,
+    fingerprints,
+    idle_iterators,
+    listed,
+    scopes_of,
 )
 
 __all__ = [

@@ -22,13 +22,13 @@ from torch import Tensor
 
 from orch_adapters.custom_loop import CustomLoop
 from orch_adapters.micro_batches import IndexedMicroBatches
-from orch_adapters.outcomes import Piece
 from orch_adapters.shown_gradients import Gradients, ShownGradients, Use
 from orch_adapters.step_layout import MicroBatchLoader
 from orch_adapters.training import Training
 from orch_core.contracts.errors import LoopError
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import Body, Iteration, IterationStage, Passes, StepInputs
+from orch_runtime.api.trials import Piece
 
 SLOW = "gradients are exchanged after every batch, and not once per optimizer step, because "
 EVERY_BATCH = "give Accelerate GradientAccumulationPlugin(num_steps=..., sync_each_batch=True), and resume"

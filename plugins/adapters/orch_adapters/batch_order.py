@@ -13,10 +13,10 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
-from orch_adapters.object_scopes import drawing
 from orch_adapters.own_generators import OwnGenerators
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Generators, as_rank_zero
+from orch_runtime.api.variables import drawing
 
 MOST = 1_000_000  # batches of a sampler without a length, which may be endless
 #: The samplers whose order depends only on the epoch. Projects have their own classes with the same names.

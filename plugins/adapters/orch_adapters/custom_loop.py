@@ -22,17 +22,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_adapters import object_changes, variable_liveness
 from orch_adapters.collectives.rank_values import RankValues
-from orch_adapters.evidence import Division
-from orch_adapters.merge_rules import ADD
-from orch_adapters.object_changes import SENT_BYTES, Snapshot
-from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.script_variables import scope_name, scopes_of
 from orch_adapters.step_layout import MicroBatchLoader
 from orch_adapters.training import Training, undoable
-from orch_adapters.variable_holders import Variables
-from orch_adapters.variable_table import SCALARS, shown
 from orch_core.contracts.errors import LoopError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.script_source import package_of, script_frames
@@ -46,6 +38,23 @@ from orch_runtime.api.training import (
     Passes,
     local_variables,
     named_variables,
+)
+from orch_runtime.api.trials import ADD, Division, Outcome, Piece
+from orch_runtime.api.variables import (
+    SCALARS,
+    SENT_BYTES,
+    Access,
+    Snapshot,
+    Variables,
+    detached,
+    is_equal,
+    passed_variables,
+    read_before,
+    read_later,
+    scope_name,
+    scopes_of,
+    sendable,
+    shown,
 )
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
@@ -214,14 +223,14 @@ class CustomLoop(AdapterLoop):
             self._places = places
         results = {name: value for name, (_, _, value) in places.items()} | self._deferred
         loss = None if self._loss is None else float(self._loss.detach())
-        changed = object_changes.sendable(self._before.changes(scopes), SENT_BYTES)
-        self._observed = Outcome(loss, object_changes.detached(results), changed)
+        changed = sendable(self._before.changes(scopes), SENT_BYTES)
+        self._observed = Outcome(loss, detached(results), changed)
 
     def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Slot]]:
         """Yield the variables, such as the logits, that the script sets before `backward()` and reads after it."""
         assert self._body is not None
         assert self._before is not None
-        accesses = variable_liveness.read_later(loop, self._body.frame.f_code)
+        accesses = read_later(loop, self._body.frame.f_code)
         yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
         known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
         for frame in helpers:
@@ -233,13 +242,13 @@ class CustomLoop(AdapterLoop):
             }
             excluded -= {name for name, value in helper_locals.items() if type(value) in SCALARS}
             if frame.f_back is loop:  # an argument such as the epoch is the same for all parts of the batch
-                passed = variable_liveness.passed_variables(loop, frame.f_code)
+                passed = passed_variables(loop, frame.f_code)
                 changing = {*self._temporaries, *(path[1] for path in self._training.objects.changing)}
                 fixed = named_variables(loop, {*passed.values()} - changing)
                 excluded |= {
                     name for name, variable in passed.items() if fixed.get(variable, fixed) is helper_locals.get(name)
                 }
-            accesses = variable_liveness.read_later(frame)
+            accesses = read_later(frame)
             yield from _places(
                 f" in {frame.f_code.co_name}()", frame, [access for access in accesses if access[0] not in excluded]
             )
@@ -298,7 +307,7 @@ class CustomLoop(AdapterLoop):
             return f"the loss reads the iterator {iterators}"
         callers = script_frames(sys._getframe())
         for frame in callers[: callers.index(self._body.frame) + 1] if self._loss is not None else ():
-            for name, value in sorted(named_variables(frame, variable_liveness.read_before(frame)).items()):
+            for name, value in sorted(named_variables(frame, read_before(frame)).items()):
                 is_counter = name in self._body.targets and isinstance(value, int)
                 is_of_batch = name in self._temporaries if frame is self._body.frame else isinstance(value, Tensor)
                 if is_of_batch and not is_counter:
@@ -408,7 +417,7 @@ class CustomLoop(AdapterLoop):
             elif name in self._places:
                 holder, key, local_value = self._places[name]
                 variables[name] = value.to(local_value.device) if isinstance(local_value, Tensor) else value
-                if isinstance(local_value, Tensor) or not object_changes.is_equal(local_value, value):
+                if isinstance(local_value, Tensor) or not is_equal(local_value, value):
                     holder[key] = variables[name]
         if len(self._merged.parts) == self._training.ranks > 1:
             self._training.collectives.rank_values = self._rank_values(variables)
@@ -442,7 +451,7 @@ def _checksum(loop: ast.For) -> int:
     return zlib.crc32(ast.dump(loop).encode())
 
 
-def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.Access]) -> Iterator[tuple[str, Slot]]:
+def _places(where: str, frame: FrameType, accesses: Sequence[Access]) -> Iterator[tuple[str, Slot]]:
     """Yield where certain values of the stack frame `frame` are stored, so that the caller can replace them.
 
     `accesses` lists the wanted variables, attributes and items, such as `("output", "loss")` for `output.loss`. Each

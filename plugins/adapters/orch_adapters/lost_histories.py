@@ -11,9 +11,9 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
 
-from orch_adapters.script_variables import ScriptObjects
 from orch_runtime.api.script_source import is_of_framework, package_of
 from orch_runtime.api.training import AdapterSession
+from orch_runtime.api.variables import ScriptObjects
 
 DECISION = "#the history in "  # every resumed job inherits a decision whose name begins with "#"
 DEPTH = 5  # of the attributes and items below a watched object

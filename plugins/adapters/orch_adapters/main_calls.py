@@ -21,7 +21,6 @@ from typing import cast
 
 import torch
 
-from orch_adapters.object_changes import can_send
 from orch_core.filesystem import is_full, write_atomically
 from orch_runtime.api.script_source import script_frames
 from orch_runtime.api.training import (
@@ -34,6 +33,7 @@ from orch_runtime.api.training import (
     with_secrets,
     without_secrets,
 )
+from orch_runtime.api.variables import can_send
 
 POLL_S = 0.02
 

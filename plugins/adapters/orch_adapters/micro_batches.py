@@ -13,7 +13,6 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from orch_adapters.batch_order import EpochOrder, OpaqueOrder
-from orch_adapters.evidence import Division, Span, divide
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
@@ -30,6 +29,7 @@ from orch_runtime.api.training import (
     seed_of,
     seed_sample,
 )
+from orch_runtime.api.trials import Division, Span, divide
 from orch_streams.api import StreamLoader
 
 _SEEDS_BY_RANK = ("seed_worker", "pl_worker_init_function")  # of transformers and Lightning; orch seeds by sample

@@ -24,8 +24,8 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from orch_adapters.batch_order import follows_from_epoch, sampler_chain
 from orch_adapters.own_generators import KeptGenerators, OwnGenerators
-from orch_adapters.variable_holders import GeneratorState
 from orch_runtime.api.training import AdapterSession, Generators, Run
+from orch_runtime.api.variables import GeneratorState
 
 DECISION = "the generators of the data's order"
 KINDS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)

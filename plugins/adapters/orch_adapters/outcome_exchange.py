@@ -6,11 +6,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from orch_adapters import object_changes
-from orch_adapters.evidence import Evidence, graph_checksum
-from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE
-from orch_adapters.outcomes import Outcome, Piece
 from orch_runtime.api.training import Carried, Run, adapter_session
+from orch_runtime.api.trials import Evidence, Outcome, Piece, graph_checksum
+from orch_runtime.api.variables import SENT_BYTES, UNSENDABLE, can_send
 
 
 class ShardReport(NamedTuple):
@@ -103,9 +101,7 @@ class OutcomeExchange:
         return parts
 
     def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
-        return {
-            name: value if object_changes.can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()
-        }
+        return {name: value if can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()}
 
     def _without_unsendable(self, results: dict[str, Any]) -> dict[str, Any]:
         for name in [name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE]:

@@ -3,13 +3,22 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from orch_adapters import merge_rules
-from orch_adapters.evidence import Evidence
-from orch_adapters.merge_rules import ADD, CONCATENATE, MEANS, Parts
-from orch_adapters.object_changes import Snapshot
-from orch_adapters.outcomes import Outcome, declared_rules, in_sequence, joined
 from orch_adapters.step_layout import StepLayout
 from orch_runtime.api.training import Run, adapter_session
+from orch_runtime.api.trials import (
+    ADD,
+    CONCATENATE,
+    LAST,
+    MEANS,
+    Evidence,
+    Outcome,
+    Parts,
+    declared_rules,
+    in_sequence,
+    joined,
+    merge,
+)
+from orch_runtime.api.variables import Snapshot
 
 FALLBACK_RULES = (*MEANS, ADD, CONCATENATE)  # for the parts of a value whose rule no trial has found
 
@@ -44,7 +53,7 @@ class OutcomeMerger:
                     self._warn_unverified(name)
         merge_parts = self._merger(part_rules, FALLBACK_RULES)
         whole = [joined(parts[number], start, merge_parts, results=results) for number in sorted(parts)]
-        return in_sequence(whole, start, self._merger(sequence_rules, (ADD, merge_rules.LAST)))
+        return in_sequence(whole, start, self._merger(sequence_rules, (ADD, LAST)))
 
     def part_merger(self, start: Snapshot, evidence: Evidence) -> Callable[[Parts], Any]:
         """Return a function that combines a value's versions from the parts of a split micro-batch into one value.
@@ -67,7 +76,7 @@ class OutcomeMerger:
         return part_rules, _combine_rules(evidence.sequence_rules, sequence_rules)
 
     def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
-        return lambda parts: merge_rules.merge(parts, known, fallback, self._warn_unverified)
+        return lambda parts: merge(parts, known, fallback, self._warn_unverified)
 
     def _warn_unverified(self, name: str) -> None:
         self._session.warn(

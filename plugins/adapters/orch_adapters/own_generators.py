@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from orch_adapters.variable_holders import GeneratorState
+from orch_runtime.api.variables import GeneratorState
 
 States = dict[str, Any]
 

@@ -15,12 +15,20 @@ import torch
 from torch import Tensor
 
 from orch_adapters import start_values
-from orch_adapters.object_changes import OVERWRITE, overwrite
-from orch_adapters.script_state import ScriptState, fingerprint_of
-from orch_adapters.script_variables import MANY, ScriptObjects
 from orch_adapters.shard_checksums import shard_checksum
-from orch_adapters.variable_table import Entry, Kind, Path, Table
 from orch_runtime.api.training import Packer, concealing, in_packed, is_sharded, local, region, revealing, unpack
+from orch_runtime.api.variables import (
+    MANY,
+    OVERWRITE,
+    Entry,
+    Kind,
+    Path,
+    ScriptObjects,
+    ScriptState,
+    Table,
+    fingerprint_of,
+    overwrite,
+)
 
 
 class RankObjects(ScriptObjects):

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_adapters.object_changes import bits_of, is_dense
 from orch_runtime.api.training import is_sharded, local, region
+from orch_runtime.api.variables import bits_of, is_dense
 
 CHUNK = 1 << 20  # elements at a time, each of which needs 16 bytes on the tensor's device
 MIXER = 0x2545F4914F6CDD1D

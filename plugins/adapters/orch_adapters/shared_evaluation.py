@@ -12,13 +12,26 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from orch_adapters import merge_rules, object_changes, outcomes
-from orch_adapters.object_changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Saved, Snapshot, set_aside
-from orch_adapters.outcomes import Outcome
 from orch_adapters.rank_dependence import RankAttributes, interrupted_at, write_calls
 from orch_adapters.training import Training
-from orch_adapters.variable_table import Path, Table, shown
 from orch_runtime.api.training import NamedBuffer
+from orch_runtime.api.trials import LAST, Outcome, declared_rules, in_sequence, merge
+from orch_runtime.api.variables import (
+    APPEND,
+    COPIED_BYTES,
+    SENT_BYTES,
+    UNSENDABLE,
+    Changes,
+    Path,
+    Saved,
+    Snapshot,
+    Table,
+    can_send,
+    detached,
+    sendable,
+    set_aside,
+    shown,
+)
 
 RANGES = 4  # of batches for each shard, so that little is computed again after a death
 FIRST_COPIED_BYTES = 64 << 20  # for the first batch, after which a step that cannot be shared has to be undone
@@ -73,11 +86,11 @@ def share(
             before = Snapshot(training.objects, COPIED_BYTES if number > numbers.start else FIRST_COPIED_BYTES)
             writes = write_calls()
             with interrupted_at(rank_attributes or {}) as asked:
-                results = object_changes.detached(dict(evaluate(inputs, number)))
+                results = detached(dict(evaluate(inputs, number)))
             wrote.append(write_calls() > writes)
-            changed = object_changes.sendable(before.changes(), SENT_BYTES)
+            changed = sendable(before.changes(), SENT_BYTES)
             before.restore(changed)
-            if asked or not (object_changes.can_send(results, math.inf) and _is_known(before.table, changed, lists)):
+            if asked or not (can_send(results, math.inf) and _is_known(before.table, changed, lists)):
                 break
             evaluated.append((results, changed))
         moved = [
@@ -97,11 +110,9 @@ def share(
         if training.run.is_main:
             training.session.warn(MAIN_WRITES.format(step=training.session.steps_applied))
     start = Snapshot(training.objects)
-    rules = outcomes.declared_rules(start.table)[1]
+    rules = declared_rules(start.table)[1]
     batch_outcomes = [Outcome(None, *row) for rows, _, _ in ranges for row in rows]
-    return outcomes.in_sequence(
-        batch_outcomes, start, lambda parts: merge_rules.merge(parts, rules, [merge_rules.LAST], lambda _: None)
-    )
+    return in_sequence(batch_outcomes, start, lambda parts: merge(parts, rules, [LAST], lambda _: None))
 
 
 def load(loader: Any, batches: Sequence[Sequence[int]]) -> Iterator[Any]:
@@ -123,12 +134,12 @@ def _only_main_writes(ranges: Sequence[Range]) -> bool:
 
 
 def _is_known(table: Table, changed: Changes, lists: Collection[Path]) -> bool:
-    rules = outcomes.declared_rules(table)[1]
+    rules = declared_rules(table)[1]
 
     def is_known(path: Path, operation: str, value: Any) -> bool:
         if operation == APPEND:
             return path[:-1] in lists or path[:-1] in table.metrics
         is_cleared_cache = path[:-1] in table.metrics and path[-1] == "_computed" and value is None
-        return is_cleared_cache or (shown(path) in rules and operation != object_changes.UNSENDABLE)
+        return is_cleared_cache or (shown(path) in rules and operation != UNSENDABLE)
 
     return all(is_known(path, *change) for path, change in changed.items())

@@ -15,11 +15,9 @@ from typing import Any
 
 import torch
 
-from orch_adapters.evidence import Evidence
-from orch_adapters.trial import Trial
-from orch_adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Run, adapter_session
+from orch_runtime.api.trials import Evidence, Selection, StepPass, Trial, TrialPasses, TrialRun
 
 # With these two values, a loss with random numbers of its own is hardly ever refused.
 NOISE_PASSES = 3

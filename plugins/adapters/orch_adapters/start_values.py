@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from orch_adapters.variable_table import Path
+from orch_runtime.api.variables import Path
 
 HORIZON_S = 30 * 86_400  # how far from now a time or a deadline may be
 _LOADED_AT = time.monotonic()  # when the script imported its framework

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from orch_adapters.evidence import Division, Span
 from orch_adapters.micro_batches import IndexedMicroBatches, StreamMicroBatches
 from orch_runtime.api.training import Run, adapter_session
+from orch_runtime.api.trials import Division, Span
 
 MicroBatchLoader = IndexedMicroBatches | StreamMicroBatches
 

@@ -27,38 +27,55 @@ from typing import Any
 from torch import nn
 from torch.utils.data import Dataset
 
-from orch_adapters import object_changes
 from orch_adapters.collectives import group_test
 from orch_adapters.collectives.calls import Collectives
 from orch_adapters.collectives.influence import InfluenceTest
 from orch_adapters.collectives.rank_values import RankValues
-from orch_adapters.evidence import FIRST_TRIALS, Division
 from orch_adapters.idle_warning import IdleWarning
-from orch_adapters.indirect_state import IndirectState
 from orch_adapters.job_setup import end_setup
 from orch_adapters.job_setup.decisions import decide
 from orch_adapters.lost_histories import LostHistories
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
-from orch_adapters.merge_rules import SAMPLES
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
 from orch_adapters.notices import Notices
-from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
 from orch_adapters.order_generators import agree_on_order
 from orch_adapters.outcome_exchange import OutcomeExchange
 from orch_adapters.outcome_merger import OutcomeMerger
-from orch_adapters.outcomes import Outcome, Piece, count_tokens, joined, summed
 from orch_adapters.process_count import check_shards, of_command
-from orch_adapters.script_state import ScriptState, listed
-from orch_adapters.script_variables import ScriptObjects, scopes_of
 from orch_adapters.step_layout import MicroBatchLoader, StepLayout
-from orch_adapters.trial_passes import RunPieces, sandbox
 from orch_adapters.trial_schedule import TrialSchedule
-from orch_adapters.variable_table import Path
 from orch_adapters.world_size import check_splits
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.script_source import is_own
 from orch_runtime.api.training import Batch, Generators, Run, adapter_session, current
+from orch_runtime.api.trials import (
+    FIRST_TRIALS,
+    SAMPLES,
+    Division,
+    Outcome,
+    Piece,
+    RunPieces,
+    count_tokens,
+    joined,
+    sandbox,
+    summed,
+)
+from orch_runtime.api.variables import (
+    SENT_BYTES,
+    UNSENDABLE,
+    Changes,
+    IndirectState,
+    Path,
+    ScriptObjects,
+    ScriptState,
+    Snapshot,
+    apply,
+    detached,
+    listed,
+    scopes_of,
+    sendable,
+)
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
 Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, Any]]]
@@ -421,9 +438,9 @@ class Training:
                     with self.collectives.computing():
                         loss, results = compute(piece, pieces)
                 finally:
-                    changed = object_changes.sendable(before.changes(), SENT_BYTES)
+                    changed = sendable(before.changes(), SENT_BYTES)
                     undone.append((before, [*changed] if is_trial else undoable(changed)))
-                outcomes.append(Outcome(loss, object_changes.detached(dict(results)), changed, piece.counts))
+                outcomes.append(Outcome(loss, detached(dict(results)), changed, piece.counts))
                 if not is_chained:
                     before.restore(undone.pop()[1])
         finally:
@@ -492,7 +509,7 @@ class Training:
         Warn about any variable that cannot be set, for example because its value cannot be sent between workers.
         """
         changes = outcome.changes
-        if changes and (failed := object_changes.apply(self.state.dormant.table_for(changes), changes)):
+        if changes and (failed := apply(self.state.dormant.table_for(changes), changes)):
             self.warn(
                 f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
                 f"but cannot be sent to other workers: each worker has what its own samples have left there",
@@ -517,7 +534,7 @@ class Training:
         self.shares_evaluations &= state["shares_evaluations"]
 
 
-def undoable(changed: object_changes.Changes) -> list[Path]:
+def undoable(changed: Changes) -> list[Path]:
     """Select the script variables to reset after a shard's pass, from those that the pass has `changed`.
 
     Normally a pass's changes are undone, sent to all workers, merged, and then applied again. That is impossible for an

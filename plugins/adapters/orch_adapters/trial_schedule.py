@@ -6,24 +6,36 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from orch_adapters.batch_order import OpaqueOrder
-from orch_adapters.dormant_containers import DormantContainers
-from orch_adapters.evidence import FIRST_TRIALS, Division, Evidence
 from orch_adapters.idle_warning import NO_SPEED, IdleWarning
-from orch_adapters.indirect_state import IndirectState
-from orch_adapters.iterator_positions import advanced, idle_iterators
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.micro_batches import StreamMicroBatches
 from orch_adapters.notices import Notices, say
-from orch_adapters.object_changes import Snapshot
-from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.script_state import listed
-from orch_adapters.script_variables import ScriptObjects
 from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.step_layout import StepLayout
-from orch_adapters.trial import Trial
-from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses
-from orch_adapters.variable_table import Path, Table
 from orch_runtime.api.training import Run, adapter_session
+from orch_runtime.api.trials import (
+    FIRST_TRIALS,
+    Division,
+    Evidence,
+    Outcome,
+    Piece,
+    RunPieces,
+    Selection,
+    StepPass,
+    Trial,
+    TrialPasses,
+)
+from orch_runtime.api.variables import (
+    DormantContainers,
+    IndirectState,
+    Path,
+    ScriptObjects,
+    Snapshot,
+    Table,
+    advanced,
+    idle_iterators,
+    listed,
+)
 
 LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
 REPORTED_TRIAL_S = 1.0  # a trial that takes longer gets a line of output

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from orch_adapters.lost_histories import LostHistories
-from orch_adapters.script_variables import ScriptObjects
+from orch_runtime.worker.variables.script_variables import ScriptObjects
 
 
 class Logger:

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 
 from orch_adapters.main_worker import reports
-from orch_adapters.script_state import ScriptState
-from orch_adapters.script_variables import ScriptObjects
 from orch_runtime.api.training import decode, encode
+from orch_runtime.worker.variables.script_state import ScriptState
+from orch_runtime.worker.variables.script_variables import ScriptObjects
 
 
 @pytest.fixture

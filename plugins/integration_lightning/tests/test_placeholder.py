@@ -32,7 +32,9 @@ def test_a_placeholder_refuses_the_users_code_and_names_it(use):
         USES[use](Placeholder(MicroBatch(None, 0, 4)))
 
 
-@pytest.mark.parametrize("module", ["lightning.pytorch.loops.training_epoch_loop", "orch_adapters.script_variables"])
+@pytest.mark.parametrize(
+    "module", ["lightning.pytorch.loops.training_epoch_loop", "orch_runtime.worker.variables.script_variables"]
+)
 def test_lightning_and_orch_may_inspect_a_placeholder(module):
     names = {"__name__": module, "batch": Placeholder(MicroBatch(None, 0, 4)), "Mapping": Mapping}
     assert not eval("isinstance(batch, Mapping) or hasattr(batch, 'to')", names)

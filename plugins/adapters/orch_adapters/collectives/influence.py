@@ -12,13 +12,11 @@ import math
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from orch_adapters import merge_rules
 from orch_adapters.collectives.calls import Collectives, OtherRanks
-from orch_adapters.outcomes import Outcome
-from orch_adapters.trial_passes import TrialRun
-from orch_adapters.variable_table import shown
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.training import AdapterSession, Generators, device_generator_state, set_device_generator_state
+from orch_runtime.api.trials import Outcome, TrialRun, is_close, magnitude
+from orch_runtime.api.variables import shown
 
 NAMED = 3  # the most calls or values that a message lists
 REFUSED_UNTIL_STEP = 2  # a later refusal would end a job that has made real progress
@@ -134,10 +132,10 @@ def _differences(first: Outcome, second: Outcome, tolerance: float) -> set[str]:
     ours = dict(_values(first))
     theirs = dict(_values(second))
 
-    def is_close(name: str) -> bool:
-        return merge_rules.is_close(ours.get(name), theirs.get(name), tolerance * merge_rules.magnitude(ours.get(name)))
+    def is_same(name: str) -> bool:
+        return is_close(ours.get(name), theirs.get(name), tolerance * magnitude(ours.get(name)))
 
-    return {name for name in ours.keys() | theirs.keys() if not is_close(name)}
+    return {name for name in ours.keys() | theirs.keys() if not is_same(name)}
 
 
 def _values(outcome: Outcome) -> Iterator[tuple[str, Any]]:

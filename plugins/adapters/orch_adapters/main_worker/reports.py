@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from orch_adapters import object_changes
 from orch_adapters.main_worker.journal import Duty, journal_of
-from orch_adapters.script_state import ScriptState
 from orch_runtime.api.training import AdapterSession
+from orch_runtime.api.variables import ScriptState, can_send, detached
 
 MOST = 10_000  # reports; older ones are dropped
 REPORT_BYTES = 64 << 10
@@ -77,8 +76,8 @@ class MissedReports:
         self.catch_up()
         is_before_passes = self._session.is_before_exchange
         duty = self._next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
-        if object_changes.can_send(report, REPORT_BYTES):
-            self._reports.append((duty, object_changes.detached(report)))
+        if can_send(report, REPORT_BYTES):
+            self._reports.append((duty, detached(report)))
         return duty
 
     def _next_duty(self, label: str) -> Duty:

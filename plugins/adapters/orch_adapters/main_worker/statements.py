@@ -23,15 +23,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_adapters import object_changes
 from orch_adapters.main_worker.journal import Duty, journal_of
 from orch_adapters.main_worker.line_events import LineEvents
 from orch_adapters.main_worker.prepared_settings import PreparedSettings
 from orch_adapters.main_worker.variables import MainVariables
-from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
-from orch_adapters.script_state import ScriptState
-from orch_adapters.script_variables import ScriptObjects, scope_name
-from orch_adapters.variable_table import Kind, shown
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
 from orch_runtime.api.patches import Patch
@@ -42,6 +37,20 @@ from orch_runtime.api.training import (
     device_generator_state,
     named_variables,
     set_device_generator_state,
+)
+from orch_runtime.api.variables import (
+    BIND,
+    OVERWRITE,
+    SENT_BYTES,
+    Kind,
+    ScriptObjects,
+    ScriptState,
+    Snapshot,
+    apply,
+    can_send,
+    detached,
+    scope_name,
+    shown,
 )
 
 PATCH = Patch(
@@ -410,7 +419,7 @@ class MainStatements:
             elif self._is_restored(noted, name):
                 continue
             elif can_send(value, SENT_BYTES):
-                values[name] = object_changes.detached(value)
+                values[name] = detached(value)
             elif type(value) is dict and all(
                 id(item) in known or can_send(item, SENT_BYTES) for item in value.values()
             ):
@@ -563,7 +572,7 @@ class MainStatements:
             undo.callback(now.restore, due["earlier"])
             undo.callback(setattr, self, "is_repeating", False)
             self.is_repeating = True
-            object_changes.apply(self._objects.table(), due["earlier"])
+            apply(self._objects.table(), due["earlier"])
             for module, mode in zip(prepared.models, due["modes"], strict=True):
                 if module.training != mode:
                     module.train(mode)

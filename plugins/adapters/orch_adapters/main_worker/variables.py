@@ -24,13 +24,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from orch_adapters import object_changes
 from orch_adapters.main_worker.journal import journal_of
-from orch_adapters.object_changes import BIND, OVERWRITE, REMOVE, UNSENDABLE, Changes, can_send, change_to
-from orch_adapters.script_state import ScriptState, fingerprint_of
-from orch_adapters.script_variables import ScriptObjects
-from orch_adapters.variable_table import Entry, Kind, Path, shown
 from orch_runtime.api.training import AdapterSession, bytes_of, decode, encode, with_secrets, without_secrets
+from orch_runtime.api.variables import (
+    BIND,
+    OVERWRITE,
+    REMOVE,
+    UNSENDABLE,
+    Changes,
+    Entry,
+    Kind,
+    Path,
+    ScriptObjects,
+    ScriptState,
+    apply,
+    can_send,
+    change_to,
+    checksum,
+    fingerprint_of,
+    shown,
+)
 
 STORED_BYTES = 256 << 10
 STORED_ITEMS = 5000  # of one collection, which is stored again whenever it grows
@@ -178,7 +191,7 @@ class MainVariables:
             }
             self._changed_at |= dict.fromkeys(lacking, step)
             self._own = {*restorable}
-            lacking = self._names(object_changes.apply(table, restorable))
+            lacking = self._names(apply(table, restorable))
         else:
             journal.store_variables(None, [], [])
         if lost := sorted({name.partition(" in ")[0] for name in (*lacking, *stored.common)}):
@@ -207,7 +220,7 @@ class MainVariables:
         entries = self._objects.table(complete=True).entries
         before = self._weights
         self._weights = {
-            path: object_changes.checksum(entry.value, sampled=True)
+            path: checksum(entry.value, sampled=True)
             for path, entry in entries.items()
             if isinstance(entry.value, Tensor)
         }
@@ -253,7 +266,7 @@ def _mark(entry: Entry) -> Any:
         some = items if len(value) <= 2 * ENDS else (*islice(items, ENDS), *islice(reversed(items), ENDS))
         return len(value), [_mark(Entry(Kind.VALUE, item)) for item in some]
     if isinstance(value, np.ndarray):
-        return value.shape, object_changes.checksum(value, sampled=True)
+        return value.shape, checksum(value, sampled=True)
     if isinstance(value, set | frozenset) and len(value) > STORED_ITEMS:
         return len(value)
     return fingerprint_of(entry)

@@ -10,7 +10,7 @@ import peft
 import torch
 import transformers
 
-from orch_adapters.evidence import Division, Evidence
+from orch_runtime.worker.trials.evidence import Division, Evidence
 from orch_testing import fake_device
 
 

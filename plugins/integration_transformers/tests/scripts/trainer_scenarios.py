@@ -9,8 +9,8 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
-from orch_adapters.constant_randomness import ConstantRandomness
 from orch_integration_transformers import plugin
+from orch_runtime.worker.trials.constant_randomness import ConstantRandomness
 from tests.support import scenarios
 from tests.support.scenarios import note_size
 

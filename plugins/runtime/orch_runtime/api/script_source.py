@@ -11,7 +11,6 @@ from orch_runtime.worker.user_code.main_sites import (
     own_files,
 )
 from orch_runtime.worker.user_code.script_code import (
-    FRAMEWORKS,
     count_as_script,
     is_of_framework,
     is_own,
@@ -19,4 +18,4 @@ from orch_runtime.worker.user_code.script_code import (
     package_of,
     script_frames,
 )
-from orch_runtime.worker.user_code.syntax_trees import parsed, scope_of
+from orch_runtime.worker.user_code.syntax_trees import parsed

@@ -23,10 +23,8 @@ from orch_runtime.worker.data.sampling import ReadingOrder, checksum
 from orch_runtime.worker.data.seeds import Generators, seed_of, seed_sample
 from orch_runtime.worker.devices.accelerator import generator_state as device_generator_state
 from orch_runtime.worker.devices.accelerator import set_generator_state as set_device_generator_state
-from orch_runtime.worker.diagnostics.other_rounding import PRODUCTS, OtherRounding
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.failures.refusals import declare_processes
-from orch_runtime.worker.internals.frame_variables import assign as assign_variables
 from orch_runtime.worker.internals.frame_variables import callers as calling_frames
 from orch_runtime.worker.internals.frame_variables import readers, shift_readers
 from orch_runtime.worker.internals.frame_variables import seen as named_variables
@@ -34,7 +32,7 @@ from orch_runtime.worker.internals.frame_variables import variables as local_var
 from orch_runtime.worker.internals.loop_body import ITEMS, Body, Done
 from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
 from orch_runtime.worker.internals.split_by_rank import splits_made
-from orch_runtime.worker.internals.torch_private import has_used_compile, is_in_compiler
+from orch_runtime.worker.internals.torch_private import is_in_compiler
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.accumulation import StepInputs
 from orch_runtime.worker.loops.batch_loop import Batch
@@ -49,8 +47,7 @@ from orch_runtime.worker.script_api.run import Run, adapter_session, current
 from orch_runtime.worker.sharded.local_shards import is_sharded, local, region
 from orch_runtime.worker.state.carried_values import Carried, decode, encode
 from orch_runtime.worker.state.history import PLENTY, Lane, Mark, Progress, Spread
-from orch_runtime.worker.state.loop_variables import LoopVariables
-from orch_runtime.worker.state.packing import Packer, copied, unpack
+from orch_runtime.worker.state.packing import Packer, unpack
 from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
 from orch_runtime.worker.state.stored_secrets import concealing, in_packed, revealing
 from orch_runtime.worker.state.stored_secrets import for_file as without_secrets

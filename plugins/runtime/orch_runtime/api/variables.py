@@ -1,0 +1,41 @@
+"""The classes and functions with which plugins list a script's variables, and find, undo and send their changes."""
+
+from orch_runtime.worker.variables.dormant_containers import DormantContainers
+from orch_runtime.worker.variables.indirect_state import IndirectState
+from orch_runtime.worker.variables.iterator_positions import advanced, count_of, idle_iterators
+from orch_runtime.worker.variables.object_changes import (
+    APPEND,
+    BIND,
+    COPIED_BYTES,
+    OVERWRITE,
+    REMOVE,
+    SENT_BYTES,
+    UNSENDABLE,
+    Changes,
+    Saved,
+    Snapshot,
+    apply,
+    bits_of,
+    can_send,
+    change_to,
+    checksum,
+    detached,
+    is_dense,
+    is_equal,
+    overwrite,
+    sendable,
+    set_aside,
+)
+from orch_runtime.worker.variables.object_scopes import drawing
+from orch_runtime.worker.variables.script_state import (
+    EarlierState,
+    EarlierVariables,
+    ScriptState,
+    fingerprint_of,
+    fingerprints,
+    listed,
+)
+from orch_runtime.worker.variables.script_variables import MANY, ScriptObjects, scope_name, scopes_of
+from orch_runtime.worker.variables.variable_holders import GeneratorState, Variables
+from orch_runtime.worker.variables.variable_liveness import Access, passed_variables, read_before, read_later
+from orch_runtime.worker.variables.variable_table import SCALARS, Entry, Kind, Path, Table, shown

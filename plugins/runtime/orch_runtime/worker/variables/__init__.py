@@ -1,0 +1,1 @@
+"""The search for a script's variables, and the saving, undoing and sending of their changes."""

@@ -1,0 +1,189 @@
+"""Liveness analysis of the script's source code, which finds the variables that are read after a given call.
+
+The call is typically `backward()`. Variables that the script reads after it must be merged across shards.
+"""
+
+import ast
+import functools
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from types import CodeType, FrameType
+from typing import Any
+
+from orch_runtime.worker.user_code.syntax_trees import parsed, scope_of
+
+Access = tuple[Any, ...]  # a variable, then attribute names and constant keys: outputs.logits, batch["labels"]
+Position = tuple[int, int]  # line and column
+
+
+def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
+    """Return the variables, attributes and items whose values `frame` may still read after its current call.
+
+    The call is typically `backward()`, after which these values must be merged across shards. An overlooked variable
+    would keep one shard's value, so the analysis is cautious. It includes variables that nested functions read, and
+    those that an outer loop reads in its next iteration. If the code calls `locals()` or a similar function, it
+    includes all variables.
+
+    `frame` may be running code that was extracted from a function, such as a loop's body. In that case pass the
+    original code object as `function`, so that its source is analysed.
+    """
+    return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    scope = scope_of(function)
+    if scope is None:
+        return frozenset((name,) for name in (*function.co_varnames, *function.co_cellvars))
+    after = line or 0, column or 0
+    accesses = {*_reads(scope.body, after, set()), *_read_by_functions(scope), *_read_by_outer_loops(scope, after)}
+    if any(_reads_by_name(node) and _end(node) > after for node in ast.walk(scope)):
+        accesses |= {(name,) for name in _stored(scope)}
+    return frozenset(accesses)
+
+
+def read_before(frame: FrameType) -> frozenset[str]:
+    """Return the names of the variables to the left of the call that `frame` is executing, in the same statement.
+
+    For example, while `f` runs in ``len(y) * f(x)``, the result includes `y`. Python has usually read such variables
+    already. So if orch assigns new values to them during the call, the statement still uses the old ones.
+    """
+    return _read_before(frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _read_before(code: CodeType, instruction: int) -> frozenset[str]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    nodes = [*ast.walk(scope_of(code) or ast.Pass())]
+    call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
+    around = [node for node in nodes if call and isinstance(node, ast.stmt) and call in ast.walk(node)]
+    if call is None or not around:
+        return frozenset()
+    statement = around[-1].value if isinstance(around[-1], ast.Assign) else around[-1]  # targets come after the value
+    names = (node for node in ast.walk(statement) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load))
+    return frozenset(node.id for node in names if _end(node) <= (call.lineno, call.col_offset))
+
+
+def _read_by_functions(scope: ast.AST) -> Iterator[Access]:
+    """Yield the non-local variables that the functions defined inside `scope` read."""
+    for node in ast.iter_child_nodes(scope):
+        if isinstance(node, ast.FunctionDef | ast.Lambda):
+            local_names = _stored(node) | {child.arg for child in ast.walk(node) if isinstance(child, ast.arg)}
+            declared = (child.names for child in ast.walk(node) if isinstance(child, ast.Global | ast.Nonlocal))
+            yield from _loads(node, (0, 0), local_names.difference(*declared))
+        else:
+            yield from _read_by_functions(node)
+
+
+def _read_by_outer_loops(scope: ast.AST, at: Position) -> Iterator[Access]:
+    """Yield the variables that enclosing loops, such as the epoch loop, read at the start of their next iteration.
+
+    `at` is a source position in the innermost loop. For each outer loop, only its condition and the statements that
+    precede the inner loop are searched.
+    """
+    loops = [
+        node
+        for node in ast.walk(scope)
+        if isinstance(node, ast.For | ast.While) and (node.lineno, 0) < at <= _end(node)
+    ]
+    for loop in loops[:-1]:
+        test = [loop.test] if isinstance(loop, ast.While) else []
+        yield from _reads([*test, *(statement for statement in loop.body if _end(statement) < at)], (0, 0), set())
+
+
+def _reads_by_name(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(ast.Name("locals" | "globals" | "vars"), []) | ast.Call(ast.Name("eval" | "exec")):
+            return True
+    return False
+
+
+def passed_variables(caller: FrameType, callee: CodeType) -> dict[str, str]:
+    """Map the parameters of `callee` to the variables that `caller` is passing for them.
+
+    Parameters that `callee` reassigns, and arguments that are not plain variables, are left out.
+    """
+    return _passed_variables(caller.f_code, caller.f_lasti, callee)
+
+
+@functools.cache
+def _passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dict[str, str]:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    nodes = ast.walk(parsed(code.co_filename) or ast.Pass())
+    call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
+    if call is None or (function := scope_of(callee)) is None or any(isinstance(arg, ast.Starred) for arg in call.args):
+        return {}
+    parameters = [name for name in callee.co_varnames[: callee.co_argcount] if name != "self"]
+    given = [
+        *zip(parameters, call.args, strict=False),
+        *((keyword.arg, keyword.value) for keyword in call.keywords if keyword.arg),
+    ]
+    return {name: arg.id for name, arg in given if isinstance(arg, ast.Name) and name not in _stored(function)}
+
+
+def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -> Iterator[Access]:
+    """Yield the variables, attributes and items that `statements` read after the source position `after`.
+
+    Only reads of values that existed at that position matter. `assigned` is the set of variables that have been
+    overwritten since then, so reads of them are skipped. This function adds to that set whenever it passes an
+    assignment that is certain to run.
+    """
+    for statement in statements:
+        if _end(statement) < after:
+            continue
+        match statement:
+            case ast.For(target, iterable, body, otherwise):
+                yield from _loads(iterable, after, assigned)
+                assigned |= _stored(target) if _end(iterable) > after else set()
+                yield from _reads([*body, *otherwise], after, assigned)
+            case ast.With(items, body):
+                for item in items:
+                    yield from _loads(item.context_expr, after, assigned)
+                yield from _reads(body, after, assigned)
+            case ast.If(test, body, otherwise) | ast.While(test, body, otherwise):
+                yield from _loads(test, after, assigned)
+                yield from _reads(body, after, {*assigned})
+                yield from _reads(otherwise, after, {*assigned})
+            case ast.Try(body, handlers, otherwise, final):
+                for block in (body, *(handler.body for handler in handlers), otherwise, final):
+                    yield from _reads(block, after, {*assigned})
+            case ast.Assign(targets):
+                yield from _loads(statement, after, assigned)
+                yield from (access for target in targets for access in _loads(target, (0, 0), assigned))
+                assigned |= {name for target in targets for name in _stored(target)}
+            case ast.FunctionDef(args=arguments):
+                parameters = {node.arg for node in ast.walk(arguments) if isinstance(node, ast.arg)}
+                yield from _reads(statement.body, after, assigned | parameters)
+            case _:
+                yield from _loads(statement, after, assigned)
+
+
+def _loads(node: ast.AST, after: Position, assigned: set[str]) -> Iterator[Access]:
+    if isinstance(node, ast.AugAssign) and isinstance(node.target, ast.Name):
+        yield from _loads(ast.copy_location(ast.Name(node.target.id, ast.Load()), node.target), after, assigned)
+    if isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+        assigned = assigned | {name for generator in node.generators for name in _stored(generator.target)}
+    if access := _access(node):
+        if _end(node) > after and access[0] not in assigned:
+            yield access
+        return
+    for child in ast.iter_child_nodes(node):
+        yield from _loads(child, after, assigned)
+
+
+def _access(node: ast.AST) -> Access:
+    match node:
+        case ast.Name(name, ast.Load()):
+            return (name,)
+        case ast.Attribute(value, key, ast.Load()) | ast.Subscript(value, ast.Constant(key), ast.Load()):
+            return (*outer, key) if (outer := _access(value)) else ()
+    return ()
+
+
+def _stored(target: ast.AST) -> set[str]:
+    return {node.id for node in ast.walk(target) if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+
+
+def _end(node: ast.AST) -> Position:
+    return getattr(node, "end_lineno", 0), getattr(node, "end_col_offset", 0)

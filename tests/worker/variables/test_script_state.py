@@ -1,0 +1,56 @@
+"""Tests that a script which receives another's state continues like it, whichever names its objects have."""
+
+import copy
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from orch_runtime.api.training import decode, encode
+from orch_runtime.worker.variables.script_state import ScriptState
+from orch_runtime.worker.variables.script_variables import ScriptObjects
+
+METERS = "meters = {key: Meter(total=0) for key in 'ab'}"
+WEIGHTS = "[one.tolist() for one in net.parameters()]"
+# By case: the set-up, a step, and the result. `item` is the script's first variable.
+SCRIPTS = {
+    "loop variable": ("", "for item in net.parameters(): item.add_(1)", WEIGHTS),
+    "left by the set-up": ("item = net[0].weight", "for item in net.parameters(): item.add_(1)", WEIGHTS),
+    "first name": ("item = net[0].bias", "item.add_(1)", WEIGHTS),
+    "later name": ("bias = net[0].bias", "bias.add_(1)", WEIGHTS),
+    "list": ("own = [*net.parameters()]", "for item in own: item.add_(1)", WEIGHTS),
+    "views in pairs": ("own = tuple(net.state_dict().items())", "for _, item in own: item.add_(1)", WEIGHTS),
+    "copied module": ("", "net = deepcopy(net); net[0].bias.add_(1)", WEIGHTS),
+    "object": (METERS, "for item in meters.values(): item.total += 1", "meters"),
+    "object of the set-up": (f"{METERS}; item = meters['a']", "for item in meters.values(): item.total += 1", "meters"),
+    "row of a list": ("item = {'n': 0}; rows = [item]", "item['n'] += 1; rows.append(item := {'n': 5})", "rows"),
+    "parted names": ("item = old = {'n': 0, 'm': 0}", "item = {**item}; item['n'] += 1; old['m'] += 2", "item, old"),
+}
+
+
+def started(setup):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(2, 2)).requires_grad_(False)
+    variables = {"item": None, "net": net, "Meter": SimpleNamespace, "deepcopy": copy.deepcopy}
+    exec(setup, variables)
+    state = ScriptState(ScriptObjects({"script": variables}))
+    state.begin()
+    return variables, state
+
+
+@pytest.mark.parametrize("is_in_step", [False, True])
+@pytest.mark.parametrize("case", SCRIPTS)
+def test_an_object_shared_by_several_variables_is_restored_for_all_of_them(case, is_in_step):
+    setup, step, result = SCRIPTS[case]
+    (plain, _), (variables, state) = started(setup), started(setup)
+    for _ in range(3):
+        exec(step, plain)
+        exec(step, variables)
+        if is_in_step:
+            state.hold()
+        sent = encode(state.state_dict())
+        variables, state = started(setup)
+        for _ in range(2):  # before the epoch's code, and with its first batch
+            state.load_state_dict(decode(sent))
+            state.report_losses(pytest.fail)
+        assert eval(result, variables) == eval(result, plain)
