@@ -364,10 +364,19 @@ def test_an_old_checkpoint_with_tables_passes_verification_and_exports_all_rows(
     assert sums == pytest.approx(json.loads((TABLES / "expected.json").read_text())["sums"], abs=1e-9)
 
 
+def script_with_first_shards_loss(folder: Path) -> Path:
+    """Copy the script, and let it log what it logged then: after `backward()`, `loss` covered only the first shard."""
+    first_shard = "run.log(loss=nn.functional.mse_loss(torch.no_grad()(model)(users[:8], items[:8]), targets[:8]))"
+    (script := folder / "train.py").write_text(
+        (TABLES / "train.py").read_text().replace("run.log(loss=loss)", first_shard)
+    )
+    return script
+
+
 @pytest.mark.live
 def test_an_old_job_with_tables_resumes_with_the_losses_of_an_uninterrupted_job(tmp_path: Path) -> None:
     shutil.copytree(TABLES / "tables", tmp_path / "home")
-    shutil.copy(TABLES / "train.py", tmp_path)
+    script_with_first_shards_loss(tmp_path)
     with LiveJob(tmp_path, "train.py", "tables", workers=2, shards=None, options=["--resume"], name="old") as job:
         ended = job.finish()
     assert ended.code == 0, ended.output
@@ -398,7 +407,7 @@ def test_an_old_job_that_was_started_by_hand_shows_its_status_checkpoints_and_lo
 @pytest.mark.live
 def test_an_old_job_that_was_started_by_hand_resumes_with_the_losses_of_an_uninterrupted_job(tmp_path: Path) -> None:
     home = shutil.copytree(TABLES / "by-hand", tmp_path / "home")
-    script = Path(shutil.copy(TABLES / "train.py", tmp_path))
+    script = script_with_first_shards_loss(tmp_path)
     command = json.loads((home / "old@c0/job.json").read_text())["again"]
     with SeveralHosts(tmp_path, script) as job:
         job.start("coordinator", *command, home="home")

@@ -13,8 +13,11 @@ def test_the_scripts_generated_from_the_default_seeds_cover_every_code_pattern_a
 def test_every_generated_script_compiles_and_contains_all_its_chosen_code_patterns():
     for case in CASES:
         compile(source := scripts.compose(case), "train.py", "exec")
+        names = {idiom.name for idiom in case.idioms}
         for idiom in case.idioms:
-            blocks = [code for slot, code in idiom.add.items() if slot != "keep" or case.kind == "own"]
-            for line in "\n".join([*blocks, *idiom.replace.values()]).splitlines():
+            unused = {"keep"} if case.kind != "own" or "undeclared_state" in names else set()
+            unused |= set() if "mean_over_tokens" in names else {"weigh"}
+            blocks = [code for slot, code in (*idiom.add.items(), *idiom.replace.items()) if slot not in unused]
+            for line in "\n".join(blocks).splitlines():
                 for piece in scripts.SLOT.sub("\n", line).splitlines():
                     assert piece.strip() in source, idiom.name

@@ -51,6 +51,18 @@ def test_a_script_with_its_own_resume_or_final_save_gives_the_results_of_plain_p
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
+HABITS = ("moving_average", "schedule_by_step", "best_weights_everywhere", "own_generator", "total_of_losses")
+LOSSES = {"tokens": ("mean_over_tokens",), "weighed": ("mean_over_tokens", "own_weights"), "sum": ("summed_loss",)}
+
+
+@pytest.mark.parametrize("loss", thorough_except(LOSSES, ["tokens"]))
+def test_a_script_without_declarations_gives_the_results_of_plain_python(loss, tmp_path):
+    idioms = [cases.IDIOMS[name] for name in ("undeclared_state", *HABITS, *LOSSES[loss])]
+    case = cases.Case("own", idioms, kill=cases.Point("w0", "step", 7), stop=cases.Point("w0", "step", 6))
+    verdict = examine(case, tmp_path, [KILLED, RESUMED])
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
 @pytest.mark.thorough
 def test_orch_warns_about_a_file_that_every_worker_writes(tmp_path):
     verdict = examine(cases.draw(ASKS_PROCESS_GROUP), tmp_path, [UNDISTURBED])

@@ -112,7 +112,8 @@ def test_a_wrong_command_is_detected(line: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "source", ["run.loader(data, size=3)", "run.save('a')", "run.rank", "orch.init(3)", "from orch_core import start"]
+    "source",
+    ["run.loader(data, size=3)", "run.save('a')", "run.rank", "orch.init(3, 4)", "from orch_core import start"],
 )
 def test_a_wrong_use_of_the_api_is_detected(source: str) -> None:
     with pytest.raises((TypeError, AttributeError)):

@@ -37,7 +37,7 @@ def test_a_job_with_diagnostics_turned_off_gives_the_same_weights_but_is_not_rep
     checked = run_job(tmp_path / "on", script, workers=2, shards=2, options=options)
     unchecked = run_job(tmp_path / "off", script, workers=2, shards=2, options=[*options, "--no-diagnostics"])
     assert "OBSERVED" in checked.output
-    assert "only this worker's samples are added" in str(checked.summary["warnings"])
+    assert checked.summary["warnings"] == []
     assert "OBSERVED" not in unchecked.output
     assert unchecked.summary["warnings"] == [NO_DIAGNOSTICS]
     assert (unchecked.summary["bit_exact"], unchecked.summary["inexact"]) == (False, UNCHECKED)

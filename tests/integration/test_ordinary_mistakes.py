@@ -79,7 +79,7 @@ def test_max_norm_is_named_once_although_no_worker_computes_a_second_shard(tmp_p
 @pytest.mark.always
 def test_values_logged_in_the_scripts_last_line_reach_the_summary_and_the_export(tmp_path):
     end = 'run.log({"test/accuracy": 0.75, "own": int(worker[1]), f"only_{worker[:2]}": 1})'
-    ended, job = run_job(tmp_path, workers=3, after_step="run.log(own_loss=loss.item())", end=end)
+    ended, job = run_job(tmp_path, workers=3, after_step="run.log(own_loss=loss.item() + int(worker[1]))", end=end)
     assert ended.code == 0, ended.output
     assert ended.summary["evaluated"].keys() == {"test/accuracy", "own", "only_w0", "only_w1", "only_w2"}
     assert [warning.split("'")[1] for warning in ended.summary["warnings"]] == ["own_loss", "own"]
@@ -135,25 +135,23 @@ run.prepare(scheduler)
 """
 
 
-def test_a_scheduler_is_named_if_it_is_stepped_but_not_prepared_and_its_resume_is_not_called_exact(tmp_path):
-    ended, _ = run_job(tmp_path, setup=SCHEDULERS, after_epoch="scheduler.step()")
-    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
-    ended, _ = run_job(tmp_path, "--resume", epochs=4, setup=SCHEDULERS, after_epoch="forgotten.step(1.0)")
-    [warning] = ended.summary["warnings"]
-    assert "run.prepare(model, optimizer, scheduler)" in warning
-    assert not ended.summary["bit_exact"]
+def test_a_scheduler_that_is_not_prepared_resumes_where_it_was(tmp_path):
+    parts = {"setup": SCHEDULERS, "after_epoch": "forgotten.step(1.0)", "end": "print('epochs', forgotten.last_epoch)"}
+    assert run_job(tmp_path, **parts)[0].code == 0
+    ended, _ = run_job(tmp_path, "--resume", epochs=4, **parts)
+    assert (ended.summary["warnings"], ended.summary["bit_exact"]) == ([], True), ended.output
+    assert "epochs 4" in ended.output, ended.output
 
 
-def test_after_the_loop_of_a_finished_job_the_means_remain_and_an_unset_variable_is_explained(tmp_path):
+def test_after_the_loop_of_a_finished_job_the_means_and_the_variables_remain(tmp_path):
     end = 'run.save("means.pt", dict(run.means))'
     run_job(tmp_path, end=end)
     means = torch.load(tmp_path / "means.pt")
     assert means.keys() == {"loss"}
-    for name, has_hint in (("epoch", True), ("typo", False)):
-        (tmp_path / "means.pt").unlink()
-        ended, _ = run_job(tmp_path, "--resume", end=f"{end}; print({name})")
-        assert torch.load(tmp_path / "means.pt") == means
-        assert ("give it a value before the loop" in ended.output) == has_hint, ended.output
+    (tmp_path / "means.pt").unlink()
+    ended, _ = run_job(tmp_path, "--resume", end=f"{end}; print('last epoch', epoch)")
+    assert torch.load(tmp_path / "means.pt") == means
+    assert "last epoch 1" in ended.output, ended.output
 
 
 STOP_WITHIN_EPOCH = """

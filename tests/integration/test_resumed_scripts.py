@@ -185,12 +185,13 @@ def test_a_job_that_resumes_with_other_data_is_not_bit_exact(stop_at, tmp_path):
                 return len(data)
 
             def __getitem__(self, index):
-                return self.samples[index]
+                return buffer.samples[index]
 
-        rollouts = Rollouts()
+        import threading
+        rollouts, buffer = Rollouts(), threading.local()  # where orch finds no state
         for epoch in run.epochs(int(os.environ["EPOCHS"])):
             with torch.no_grad():
-                rollouts.samples = [(torch.cat([model(x), x[3:]]), y) for x, y in data]
+                buffer.samples = [(torch.cat([model(x), x[3:]]), y) for x, y in data]
             for batch in run.batches(rollouts, batch_size=10):
                 learn(batch)
                 step()

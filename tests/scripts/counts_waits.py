@@ -26,7 +26,16 @@ SETTLING_STEPS, COUNTED_STEPS = 5, 5  # after the collective has formed
 fake_device.install()
 run, loop, features = orch.init(), sys.argv[1], sys.argv[2:]
 count_wait, query, layout_of = fake_device.Queue.count_wait, fake_device.Event.query, Layout.of
-waits, steps = [], []
+
+
+class Waits(list):
+    """A list that orch leaves alone, because it takes the class for one of its own."""
+
+    __module__ = "orch_tests"
+
+
+waits, steps = Waits(), []
+trials = 0
 
 
 def is_script():
@@ -45,13 +54,15 @@ def slow_query(event):
 
 
 def update():
-    """Step the optimizer, and record the step's waits once the collective is in use."""
+    """Step the optimizer, and record the step's waits once the collective is in use, unless it had a trial."""
+    global trials
     scaler.step(optimizer)
     scaler.update()
     optimizer.zero_grad()
     reducer = run._session.steps._state.reducer
-    if reducer.transport.uses_collective:
+    if reducer.transport.uses_collective and trials == run._session.steps.trials:
         steps.append([*waits])
+    trials = run._session.steps.trials
     waits.clear()
     if len(steps) == SETTLING_STEPS + COUNTED_STEPS and run.is_main:
         Path("waits.json").write_text(json.dumps({"steps": steps[SETTLING_STEPS:], "begun": reducer.overlap.begun}))
@@ -79,6 +90,6 @@ for _ in run.epochs(1):
         for batch in run.batches(data, 8):
             for x, y in batch:
                 loss = F.mse_loss(model(x), y)
-                run.log(loss=loss, largest=x.max())
+                run.log(loss=loss, average=x.mean())
                 scaler.scale(loss).backward()
             update()

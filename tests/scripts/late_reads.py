@@ -6,6 +6,7 @@ the seconds that a pass takes.
 """
 
 import os
+import threading
 import time
 
 import torch
@@ -29,13 +30,14 @@ optimizer = torch.optim.Adagrad(table.parameters(), lr=0.05)
 run.prepare(table, optimizer)
 kept = {"target": torch.zeros(())}
 run.keep(kept=kept)
-lags = [LAG_S]
+has_lagged = threading.Event()  # in this process: orch would restore a plain variable
 
 
 @torch.no_grad()
 def read():
-    if run.step > 0 and lags:
-        time.sleep(lags.pop())
+    if run.step > 0 and not has_lagged.is_set():
+        has_lagged.set()
+        time.sleep(LAG_S)
     return table(torch.arange(ROWS)).mean()
 
 

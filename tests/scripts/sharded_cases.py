@@ -270,7 +270,7 @@ def evaluation_and_exchanges(run):
                 run.log(error=error(model, x, y))
                 seen += index.tolist()
                 assert len(x) <= 3
-            assert len(evaluation) == 9
+            assert len(evaluation) == -(-SAMPLES // 3)
             assert abs(evaluation.means["error"] - error(model, X, Y)) < 1e-5
             assert run.map(lambda count: len(model(X[:count])), [1, 2]) == [1, 2]
         assert all(map(local_shards.is_sharded, model.parameters()))
@@ -508,7 +508,7 @@ def run_rank(case, rank, size, address):
     local_ranks.KILLED_WITHIN_S = 0.0  # there is no agent
     local_ranks.connect(rank, size, address)
     spec = replace(setting.spec, procs_per_worker=size, **({"sync": "paramserver"} if case is other_strategy else {}))
-    attach(Session.alone(replace(setting, local_rank=rank, spec=spec)))
+    attach(Session.alone(replace(setting, local_rank=rank, spec=spec, started_at=1.0)))
     try:
         case(orch.init())
     except Exception as failure:

@@ -21,6 +21,7 @@ from orch_runtime.worker.checkpoint.storage_format import load
 from orch_runtime.worker.state import changed_rows
 from orch_sync_paramserver import row_optimizers
 from orch_testing.checkpoint import MemoryStore
+from tests.support.records import Notes
 from tests.worker.conftest import alone
 
 __all__ = ["alone"]  # a fixture
@@ -46,8 +47,8 @@ class Job:
         self.folder = folder
         url = JobSpec(JobName("test"), checkpoint=str(folder)).checkpoint_url("")
         self.store = plugins.installed().make_checkpoint_store(url)
-        self.expected = {}  # by step: the weights and the optimizer's state
-        self.written = {}  # by step: the manifest
+        self.expected = Notes()  # by step: the weights and the optimizer's state
+        self.written = Notes()  # by step: the manifest
 
     def run(self, steps, rows=lambda step: 8, before=lambda step: None, **spec):
         run = self._alone(checkpoint=str(self.folder), checkpoint_every_steps=1, shards=1, **{"keep_older": 0, **spec})

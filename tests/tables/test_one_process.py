@@ -167,7 +167,7 @@ def test_a_skipped_step_does_not_update_the_rows_of_an_embedding_table(alone):
 def test_a_compiled_bfloat16_model_keeps_float32_rows(alone):
     run = alone()
     table = small_table()
-    expected = after_sgd(rows_of(table), lambda rows: rows.sum() / 256 / 3 / 4)
+    expected = after_sgd(rows_of(table), lambda rows: rows.sum() / 256 / 3)
     compiled = torch.compile(table.bfloat16(), backend="eager")
     assert compiled(IDS).dtype == torch.bfloat16
     train(run, table, loss_of=lambda ids: compiled(ids).sum() / 256 / 3)

@@ -13,6 +13,7 @@ from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.script_api.run import Run
 from orch_runtime.worker.script_api.session import Session
 from orch_runtime.worker.view.standalone import standalone_bridge
+from tests.support import own_modules  # noqa: F401
 
 
 @pytest.fixture

@@ -4,11 +4,8 @@ A framework adapter runs a script for a library such as Lightning on orch. It do
 what its batches, losses and totals mean. It observes the running script instead. Below, the main worker is the worker
 that saves and logs, like rank 0 under torchrun.
 
-* :mod:`.script_variables` and :mod:`.object_changes` find out which variables and attributes the script changes.
-  :mod:`.script_state` sends these changes to new workers and to checkpoints.
-* :mod:`.trial` tests whether a batch may be split into shards, by computing it both whole and in parts. The parts must
-  give the same gradient, and :mod:`.merge_rules` must be able to merge their other results. :mod:`.trial_passes` and
-  :mod:`.shared_trial` run the passes of this test.
+* The runtime finds the variables that the script changes (:mod:`orch_runtime.api.variables`), and tests whether a batch
+  may be split into shards (:mod:`orch_runtime.api.trials`). :mod:`.shared_trial` divides that test among the workers.
 * :mod:`.training` runs the steps, and :mod:`.micro_batches` loads their data. :mod:`.shared_evaluation` distributes
   evaluation batches among the workers. :mod:`.order_generators` and :mod:`.own_generators` make them shuffle alike.
 * :mod:`.custom_loop` runs the steps of a hand-written training loop. :mod:`.accumulating_loop` lets such a loop

@@ -29,6 +29,7 @@ from orch_core.contracts.errors import LoopError
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import Body, Iteration, IterationStage, Passes, StepInputs
 from orch_runtime.api.trials import Piece
+from orch_runtime.api.variables import Snapshot
 
 SLOW = "gradients are exchanged after every batch, and not once per optimizer step, because "
 EVERY_BATCH = "give Accelerate GradientAccumulationPlugin(num_steps=..., sync_each_batch=True), and resume"
@@ -47,6 +48,7 @@ class _WindowStep:
 
     inputs: StepInputs
     body: Body
+    start: Snapshot  # the objects that the body uses
     losses: Sequence[float | None]  # by shard; None if the script has skipped its batch
 
 
@@ -248,8 +250,9 @@ class AccumulatingLoop(CustomLoop):
         body = self._body.for_later() if self._is_local or is_tested else None
         super()._compute(iteration, run)
         if body is not None:
+            start = self._reached.take_start()
             assert self._inputs is not None
-            window.steps.append(_WindowStep(self._inputs, body, self._training.exchange.losses))
+            window.steps.append(_WindowStep(self._inputs, body, start, self._training.exchange.losses))
             window.sums = {
                 shard: shard_sum for shard, shard_sum in window.sums.items() if shard_sum[0] == len(window.steps)
             }
@@ -340,7 +343,7 @@ class AccumulatingLoop(CustomLoop):
         present, self._body = self._body, earlier.body
         try:
             with self._accumulation.repeating(earlier.inputs, shard) as data:
-                outcome = self._replay(Piece(data, 0, {}), is_trial=True)
+                outcome = self._replay(Piece(data, 0, {}), is_trial=True, start=earlier.start)
                 self._put_accumulated_gradient()
         finally:
             self._body = present

@@ -13,23 +13,20 @@ import ast
 import functools
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from types import FrameType
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from orch_adapters.collectives.rank_values import RankValues
 from orch_adapters.step_layout import MicroBatchLoader
-from orch_adapters.training import Training, undoable
+from orch_adapters.training import Training
 from orch_core.contracts.errors import LoopError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
-from orch_runtime.api.script_source import package_of, script_frames
 from orch_runtime.api.training import (
-    ITEMS,
     AdapterLoop,
     Body,
     Done,
@@ -37,27 +34,24 @@ from orch_runtime.api.training import (
     IterationStage,
     Passes,
     local_variables,
-    named_variables,
 )
 from orch_runtime.api.trials import ADD, Division, Outcome, Piece
 from orch_runtime.api.variables import (
-    SCALARS,
     SENT_BYTES,
-    Access,
+    Callers,
+    PassVariables,
+    Place,
     Snapshot,
-    Variables,
     detached,
     is_equal,
-    passed_variables,
-    read_before,
-    read_later,
+    later_places,
+    read_too_early,
     scope_name,
     scopes_of,
     sendable,
     shown,
+    undoable,
 )
-
-Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
 
 class CustomLoop(AdapterLoop):
@@ -94,7 +88,7 @@ class CustomLoop(AdapterLoop):
         self._before: Snapshot | None = None  # when the present run of the body began
         self._observed = Outcome()  # the outcome of that run up to its backward pass
         self._loss: Tensor | None = None
-        self._places: dict[str, Slot] = {}  # of the variables that the script reads after its own backward pass
+        self._places: dict[str, Place] = {}  # of the variables that the script reads after its own backward pass
         self._calls: dict[str, Callable[[Any], None]] = {}
         self._deferred: dict[str, Any] = {}
         self._merged = Outcome()
@@ -121,6 +115,7 @@ class CustomLoop(AdapterLoop):
             self._samples = self._training.trials.due_samples() if self._body is not None else ()
         if self._body is not None:
             self._body.begin({})
+            self._reached.begin()
         self._count(frame)
         return data
 
@@ -149,6 +144,9 @@ class CustomLoop(AdapterLoop):
         assigned = {name for name in body.assigned_anew if not training.state.existed((scope, name))}
         self._temporaries = body.targets | assigned
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
+        self._reached = PassVariables(
+            body.frame, body.names, body.targets | body.assigned_anew, training.session.prepared
+        )
 
     @property
     def number(self) -> int:
@@ -208,50 +206,18 @@ class CustomLoop(AdapterLoop):
         places = {}
         scopes = {}
         if frame is not None:
-            callers = script_frames(frame)
-            is_loop = [
-                ITEMS in named_variables(caller, [ITEMS]) if is_replay else caller is self._body.frame
-                for caller in callers
-            ]
-            if is_replay and self._body.frame.f_code.co_name == "<module>":
-                is_loop = [caller.f_code.co_name == "<module>" for caller in callers]
-            *helpers, loop = callers[: is_loop.index(True) + 1]
-            if is_replay and loop.f_code.co_name != "<module>":
-                scopes = {scope_name(self._body.frame): local_variables(loop)}
-            places = dict(self._read_later(loop, helpers))
+            callers = Callers.of(frame, self._body, is_replay=is_replay)
+            if is_replay and callers.loop.f_code.co_name != "<module>":
+                scopes = {scope_name(self._body.frame): local_variables(callers.loop)}
+            lasting = {*self._before.table.ids.values()} if callers.helpers else set()
+            changing = (path[1] for path in self._training.objects.changing)
+            places = later_places(callers, self._body.frame.f_code, self._temporaries, lasting, changing)
         if not is_replay:
             self._places = places
-        results = {name: value for name, (_, _, value) in places.items()} | self._deferred
+        results = {name: place.value for name, place in places.items()} | self._deferred
         loss = None if self._loss is None else float(self._loss.detach())
         changed = sendable(self._before.changes(scopes), SENT_BYTES)
         self._observed = Outcome(loss, detached(results), changed)
-
-    def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Slot]]:
-        """Yield the variables, such as the logits, that the script sets before `backward()` and reads after it."""
-        assert self._body is not None
-        assert self._before is not None
-        accesses = read_later(loop, self._body.frame.f_code)
-        yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
-        known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
-        for frame in helpers:
-            helper_locals = local_variables(frame)
-            excluded = {
-                name
-                for name, value in helper_locals.items()
-                if callable(value) or id(value) in known or _is_context(value)
-            }
-            excluded -= {name for name, value in helper_locals.items() if type(value) in SCALARS}
-            if frame.f_back is loop:  # an argument such as the epoch is the same for all parts of the batch
-                passed = passed_variables(loop, frame.f_code)
-                changing = {*self._temporaries, *(path[1] for path in self._training.objects.changing)}
-                fixed = named_variables(loop, {*passed.values()} - changing)
-                excluded |= {
-                    name for name, variable in passed.items() if fixed.get(variable, fixed) is helper_locals.get(name)
-                }
-            accesses = read_later(frame)
-            yield from _places(
-                f" in {frame.f_code.co_name}()", frame, [access for access in accesses if access[0] not in excluded]
-            )
 
     def _undo(self, *, completely: bool = False) -> None:
         """Reset the script's variables and objects to their state before the training loop's body last ran.
@@ -305,14 +271,9 @@ class CustomLoop(AdapterLoop):
         assert self._body is not None
         if iterators := self._training.trials.advanced_iterators():
             return f"the loss reads the iterator {iterators}"
-        callers = script_frames(sys._getframe())
-        for frame in callers[: callers.index(self._body.frame) + 1] if self._loss is not None else ():
-            for name, value in sorted(named_variables(frame, read_before(frame)).items()):
-                is_counter = name in self._body.targets and isinstance(value, int)
-                is_of_batch = name in self._temporaries if frame is self._body.frame else isinstance(value, Tensor)
-                if is_of_batch and not is_counter:
-                    return f"line {frame.f_lineno} reads {name} before the call that has the backward pass"
-        return ""
+        if self._loss is None:
+            return ""
+        return read_too_early(Callers.of(sys._getframe(), self._body, is_replay=False), self._body, self._temporaries)
 
     def _compute_parts(self, iteration: Iteration, run: Callable[[], None]) -> None:
         """Compute this worker's shards of a batch, then give the script the merged results of all shards.
@@ -381,11 +342,12 @@ class CustomLoop(AdapterLoop):
     def _try(self, pieces: Sequence[Piece]) -> list[Outcome]:
         return [self._replay(piece, is_trial=True) for piece in pieces]
 
-    def _replay(self, piece: Piece, *, is_trial: bool) -> Outcome:
+    def _replay(self, piece: Piece, *, is_trial: bool, start: Snapshot | None = None) -> Outcome:
         """Run the training loop's body again on the samples in `piece`, up to and including the backward pass.
 
         Return the loss, the other results, and the changes that the body made to the script's variables. The variables
-        themselves are reset to their previous values.
+        themselves are reset to their previous values. `start` has the objects of an earlier iteration, if the body is
+        to be run as it was then.
         """
         assert self._body is not None
         self._before = self._training.state.dormant.snapshot()
@@ -394,7 +356,7 @@ class CustomLoop(AdapterLoop):
         self._stage = IterationStage.AGAIN
         self._observed = Outcome()
         try:
-            with suppress(Done), self._training.collectives.computing():
+            with suppress(Done), self._training.collectives.computing(), self._reached.as_before(start):
                 self._body.run(piece.inputs, {})
         finally:
             if self._loss is None:  # the script has skipped the batch, or has failed
@@ -415,7 +377,7 @@ class CustomLoop(AdapterLoop):
             if name in self._calls:
                 self._calls[name](value)
             elif name in self._places:
-                holder, key, local_value = self._places[name]
+                holder, key, local_value, _ = self._places[name]
                 variables[name] = value.to(local_value.device) if isinstance(local_value, Tensor) else value
                 if isinstance(local_value, Tensor) or not is_equal(local_value, value):
                     holder[key] = variables[name]
@@ -449,40 +411,3 @@ class CustomLoop(AdapterLoop):
 @functools.cache
 def _checksum(loop: ast.For) -> int:
     return zlib.crc32(ast.dump(loop).encode())
-
-
-def _places(where: str, frame: FrameType, accesses: Sequence[Access]) -> Iterator[tuple[str, Slot]]:
-    """Yield where certain values of the stack frame `frame` are stored, so that the caller can replace them.
-
-    `accesses` lists the wanted variables, attributes and items, such as `("output", "loss")` for `output.loss`. Each
-    result has the form `(name, (container, key, value))`. The name is for messages, and ends with the text `where`. If
-    a value is a mutable mapping, each of its items is yielded separately.
-    """
-    known = named_variables(frame, {access[0] for access in accesses}) if accesses else {}
-    is_module = frame.f_code.co_name == "<module>"
-    local = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
-    for name, *keys in sorted(accesses, key=str):
-        if name not in known or not (is_module or name in local):
-            continue
-        holder: Any = frame.f_globals if is_module else Variables(frame)
-        key = name
-        value = known[name]
-        for inner in keys:
-            attributes = {} if isinstance(value, Tensor) else getattr(value, "__dict__", {})
-            inside = value if isinstance(value, Mapping) else attributes
-            if inner not in inside:
-                break
-            holder = inside
-            key = inner
-            value = inside[inner]
-            name = f"{name}.{inner}"
-        if isinstance(value, MutableMapping):
-            yield from ((f"{name}.{item}{where}", (value, item, value[item])) for item in value)
-        else:
-            yield f"{name}{where}", (holder, key, value)
-
-
-def _is_context(value: Any) -> bool:
-    """Return whether `value` is training machinery (optimizer, scheduler, accelerator, progress bar or logger)."""
-    is_optimizing = isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler)
-    return is_optimizing or package_of(type(value)) in ("accelerate", "tqdm", "logging")

@@ -17,6 +17,7 @@ from orch_runtime.api.trials import (
     in_sequence,
     joined,
     merge,
+    with_declared,
 )
 from orch_runtime.api.variables import Snapshot
 
@@ -72,8 +73,8 @@ class OutcomeMerger:
         part_rules, sequence_rules = declared_rules(start.table)
         declared = {**part_rules, **self._declared}
         # Over ranks, metrics combine as they declare and not as in one process.
-        part_rules = _combine_rules(evidence.part_rules, declared) | (declared if self._layout.ranks else {})
-        return part_rules, _combine_rules(evidence.sequence_rules, sequence_rules)
+        part_rules = with_declared(evidence.part_rules, declared) | (declared if self._layout.ranks else {})
+        return part_rules, with_declared(evidence.sequence_rules, sequence_rules)
 
     def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
         return lambda parts: merge(parts, known, fallback, self._warn_unverified)
@@ -90,16 +91,3 @@ def _missing_in_some(outcomes: Sequence[Outcome]) -> list[str]:
     names = [{*outcome.results, *([] if outcome.loss is None else ["the loss"])} for outcome in outcomes]
     all_names = {name for part_names in names for name in part_names}
     return sorted(all_names - all_names.intersection(*names))
-
-
-def _combine_rules(found: Mapping[str, list[str]], declared: Mapping[str, list[str]]) -> dict[str, list[str]]:
-    """Choose the rules, such as sum or mean, by which each value is merged across shards.
-
-    Both arguments map a value's name to rules. `found` comes from tests, and `declared` from an adapter or from
-    torchmetrics. The first choice is the declared rules that no test has ruled out. The second choice is the rules
-    found by tests. The last resort is all declared rules.
-    """
-    return dict(found) | {
-        name: [rule for rule in rules if rule in found.get(name, rules)] or found[name] or rules
-        for name, rules in declared.items()
-    }

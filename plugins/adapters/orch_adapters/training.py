@@ -64,7 +64,6 @@ from orch_runtime.api.trials import (
 from orch_runtime.api.variables import (
     SENT_BYTES,
     UNSENDABLE,
-    Changes,
     IndirectState,
     Path,
     ScriptObjects,
@@ -75,6 +74,7 @@ from orch_runtime.api.variables import (
     listed,
     scopes_of,
     sendable,
+    undoable,
 )
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
@@ -254,7 +254,6 @@ class Training:
             "carry()",
             "variables",
         }
-        self.session.allow_partial_values()
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
@@ -532,14 +531,3 @@ class Training:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.trials.load_state_dict(state["evidence"])
         self.shares_evaluations &= state["shares_evaluations"]
-
-
-def undoable(changed: Changes) -> list[Path]:
-    """Select the script variables to reset after a shard's pass, from those that the pass has `changed`.
-
-    Normally a pass's changes are undone, sent to all workers, merged, and then applied again. That is impossible for an
-    object that cannot be sent. So such objects and their contents are left out of the returned list, and keep their
-    changes.
-    """
-    staying = {path for path, (operation, _) in changed.items() if operation == UNSENDABLE}
-    return [path for path in changed if not any(path[:length] in staying for length in range(2, len(path) + 1))]

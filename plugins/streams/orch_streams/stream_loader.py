@@ -341,6 +341,15 @@ class StreamLoader(Loader):
         first = takes[0].start + task.slice.positions(len(samples)).start
         return self._moved(collate(self._stream, [*task.pick(samples)], takes[0].lane, first))
 
+    def read(self, task: ShardSamples) -> list[Any]:
+        batch = self.order.draw(task.start)
+        first = task.samples[0] - task.start
+        takes = batch.within(first, first + max(task.chosen, default=len(task.samples) - 1) + 1)
+        return [*task.pick([sample for take in takes for sample in self._read(batch, take, None)])]
+
+    def collate(self, samples: list[Any]) -> Any:
+        return self._moved(collate(self._stream, samples, 0, 0))
+
     @property
     def is_far(self) -> bool:
         """Whether seeking to the position of some lane would take long, because the lane has no saved state."""

@@ -11,6 +11,7 @@ from orch_runtime.protocol.worker.catch_up import feeder_for
 from orch_runtime.worker.diagnostics.reproducibility import DIFFERENT
 from orch_runtime.worker.view import state_sender
 from orch_testing.polling import wait_until
+from tests.support.records import Record
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, data, door, initial, joins, reference, same, strategy
 
 pytestmark = pytest.mark.slow
@@ -52,7 +53,7 @@ class TestJoinerCatchingUp:
         done = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=forgetful, door=door).finish()
         assert {one.bit_exact for one in done} == {False}
         assert {one.inexact for one in done} == {DIFFERENT}
-        assert capfd.readouterr().err.count("Let run.keep() hold what the outer body changes") == 1
+        assert capfd.readouterr().err.count("It lacks something that your script has made before") == 1
 
     @pytest.mark.parametrize("at", [(4, "pass"), (4, "outer"), (5, "pass"), (5, "outer"), (8, "pass"), (8, "outer")])
     def test_training_continues_when_the_member_that_serves_a_joiner_dies(self, reference, door, at):
@@ -81,15 +82,15 @@ class TestJoinerCatchingUp:
 
 def forgetful(run, happened):
     """Its passes depend on a number that a new worker does not have."""
-    model, passes = initial(nn.Linear(3, 2)), 0
+    model, passes = initial(nn.Linear(3, 2)), Record()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     run.prepare(model, optimizer)
     for _ in run.epochs(EPOCHS):
         for batch in run.batches(data(), BATCH):
             for x, y in batch:
                 happened("pass", run)
-                passes += 1
-                F.mse_loss(model(x) * passes, y).backward()
+                passes.append(None)
+                F.mse_loss(model(x) * (1 + len(passes)), y).backward()
             happened("outer", run)
             optimizer.step()
             optimizer.zero_grad()

@@ -138,7 +138,7 @@ def script_with(data_of, steps, validation_of=None):
         model = initial(torch.nn.Linear(1, 1))
         run.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
         dataset = data_of(place)
-        for _ in run.epochs(4):
+        for _ in run.epochs(4, loss_per_shard=True):  # without trials, which read samples too
             for batch in run.batches(dataset, 10):
                 for _ in batch:
                     happened("pass", run)

@@ -1,4 +1,4 @@
-"""The warnings about logged values that differ between workers, and about optimizers that are not prepared."""
+"""The warnings about logged values that differ between workers, and the state of optimizers that are not prepared."""
 
 from functools import partial
 
@@ -37,7 +37,7 @@ def _no_leader(monkeypatch):
 @pytest.mark.parametrize("place", ["after_step", "after_epoch"])
 def test_a_value_that_differs_between_workers_is_named_once(capsys, place):
     def log(run, loss):
-        run.log(own_loss=loss.item(), rate=0.5, undefined=float("nan"))
+        run.log(own_loss=loss.item() + int(run._session.setting.worker[1]), rate=0.5, undefined=float("nan"))
 
     Job(["w0.1", "w1.1", "w2.1"], script=partial(logging_script, **{place: log})).finish()
     warnings = [line for line in capsys.readouterr().err.splitlines() if "different values" in line]
@@ -99,43 +99,42 @@ class OwnScheduler(SavingWrapper):
     def state_dict(self):
         return {"steps": 0}
 
+    def load_state_dict(self, state):
+        pass
+
 
 def train_with_adam(run, others, epochs=1):
     """Train with an optimizer of which the script prepares only the objects `others(optimizer)`."""
-    model = nn.Linear(1, 1)
+    model = initial(nn.Linear(1, 1))
     optimizer = torch.optim.Adam(model.parameters())
     unrelated = torch.optim.Adam([nn.Parameter(torch.zeros(1))])
     run.prepare(model, *others(optimizer))
     for _ in run.epochs(epochs):
         for x in run.loader(DATA, batch_size=10):
             model.zero_grad()
-            model(x).mean().backward()
+            model(x).square().mean().backward()
             optimizer.step()
             unrelated.step()
     return run._session.steps.ending.finished()
 
 
 @pytest.mark.parametrize(
-    ("others", "warnings"),
+    "others",
     [
-        (lambda optimizer: [], 1),
-        (lambda optimizer: [torch.optim.lr_scheduler.StepLR(optimizer, 2)], 1),
-        (lambda optimizer: [OwnScheduler(optimizer)], 1),
-        (lambda optimizer: [optimizer], 0),
-        (lambda optimizer: [WrappingOptimizer(optimizer)], 0),
-        (lambda optimizer: [SavingWrapper(optimizer)], 0),
+        lambda optimizer: [],
+        lambda optimizer: [torch.optim.lr_scheduler.StepLR(optimizer, 2)],
+        lambda optimizer: [OwnScheduler(optimizer)],
+        lambda optimizer: [optimizer],
+        lambda optimizer: [WrappingOptimizer(optimizer)],
+        lambda optimizer: [SavingWrapper(optimizer)],
     ],
     ids=["nothing", "scheduler", "own scheduler", "itself", "wrapping optimizer", "saving wrapper"],
 )
-def test_an_optimizer_is_named_unless_its_state_is_saved(alone, capsys, others, warnings):
-    train_with_adam(alone(), others)
-    assert capsys.readouterr().err.count("Adam updates weight, but the script has not given") == warnings
-
-
-def test_a_job_that_resumes_without_an_optimizers_state_is_not_bit_exact(alone, tmp_path):
-    assert train_with_adam(alone(checkpoint=str(tmp_path)), lambda optimizer: []).bit_exact
-    resumed = train_with_adam(alone(checkpoint=str(tmp_path), resume=(NEWEST,)), lambda optimizer: [], epochs=2)
-    assert "optimizer that is not prepared" in resumed.inexact
+def test_an_optimizer_resumes_with_its_state_however_it_is_prepared(alone, tmp_path, others):
+    expected = train_with_adam(alone(), others, epochs=2)
+    train_with_adam(alone(checkpoint=str(tmp_path)), others)
+    resumed = train_with_adam(alone(checkpoint=str(tmp_path), resume=(NEWEST,)), others, epochs=2)
+    assert (resumed.weights_sha256, resumed.bit_exact) == (expected.weights_sha256, True)
 
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 4])

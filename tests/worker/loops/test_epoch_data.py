@@ -91,7 +91,7 @@ def test_persistent_processes_belong_to_their_loader_and_keep_their_copy_of_the_
         data.goal = epoch
         assert {*read(run, kept)} == {0}
         assert {*read(run, run.loader(data, 2, num_workers=1, persistent_workers=True))} == {epoch}
-    kept._loader.close()
+    kept._loader.get().close()
 
 
 def test_repeated_calls_of_batches_share_persistent_processes(run):

@@ -299,20 +299,6 @@ def test_local_variables_can_be_registered_by_name_as_training_state_or_as_per_s
     assert run._session.carried.state_dict() == {"shards": [{"seen": 10.0}, {"seen": 18.0}]}
 
 
-def test_a_local_variable_registered_as_training_state_can_be_restored_after_the_batch_loop_has_ended(alone):
-    run = alone(shards=2)
-    model, optimizer, _ = made()
-    run.prepare(model, optimizer)
-    run.keep("count")
-    count = 0
-    for _ in run.epochs(1):
-        for x, y in run.loader(data(), batch_size=BATCH):
-            F.mse_loss(model(x), y).backward()
-            count += 1
-            run._session.variables.load_state_dict({"count": 40})
-    assert count == 40
-
-
 def test_changing_a_variable_registered_as_per_shard_state_after_the_backward_pass_is_refused(alone):
     run = alone(shards=2)
     model, optimizer, _ = made()

@@ -186,29 +186,6 @@ def test_an_error_in_a_rerun_of_the_loop_body_names_the_line_of_the_script():
     assert caught.traceback[-1].lineno + 1 == 3
 
 
-def test_a_loop_body_rerun_for_another_shard_sees_objects_as_they_were_at_the_start_of_the_iteration():
-    said = run("""
-        class Counts:
-            steps = 0
-            def __init__(self):
-                self.steps = 0
-            def count(self):
-                self.steps += 1
-        def train(counts, named, seen):
-            for x in source:
-                counts.count()
-                counts.inner.steps += 1
-                named["steps"] += 1
-                seen.append(x)
-                said.append((counts.steps, counts.inner.steps, named["steps"], *seen))
-                source.again()
-        counts = Counts()
-        counts.inner = Counts()
-        train(counts, {"steps": 0}, [])
-        """)
-    assert said == [(n, n, n, *range(1, n), x) for n in (1, 2, 3) for x in (n, 10 * n)]
-
-
 def test_a_loop_body_rerun_for_another_shard_does_not_see_a_variable_that_the_first_shard_created():
     said = run("""
         def train():

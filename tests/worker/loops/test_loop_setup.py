@@ -21,6 +21,7 @@ from orch_runtime.local.step_journal import BACKWARD, FORWARD, OPTIMIZER, SIZE, 
 from orch_runtime.worker.failures.script_errors import add_hints
 from orch_runtime.worker.process import journal as worker_journal
 from orch_runtime.worker.state.capture import weights_sha256
+from tests.support.records import Record
 
 SAMPLES = 24
 
@@ -216,7 +217,7 @@ def test_random_numbers_differ_between_passes_and_are_reproducible_from_the_jobs
     def draws(seed):
         run = alone(seed=seed)
         model, _ = trained(run)
-        found = []
+        found = Record()
         for _ in run.epochs(1):
             for batch in run.batches(data(), 12):
                 for x, _ in batch:

@@ -9,6 +9,7 @@ from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.guard import ShardReport, StepReport
 from orch_core.contracts.job import NEWEST
 from orch_runtime.worker.diagnostics.port_mistakes import Mistake, PortMistakes
+from tests.support.records import Record
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import STEPS, Job, door, initial, joins, same
 
@@ -121,7 +122,7 @@ def test_a_job_that_left_its_micro_batch_loop_with_break_resumes_at_the_first_un
     def train(run, leaves_at=None):
         model, optimizer = made()
         run.prepare(model, optimizer)
-        indices = []
+        indices = Record()
         for step in run.steps(7, micro_batches=4):
             if (place, step.number) == ("before", leaves_at):
                 break

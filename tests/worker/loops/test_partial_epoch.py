@@ -19,6 +19,7 @@ from orch_core.contracts.job import NEWEST
 from orch_runtime.worker.data.sampling import Sampling
 from orch_runtime.worker.diagnostics.reproducibility import REPEATED_EPOCH
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start
+from tests.support.records import Notes, Record
 
 NUMBERS = TensorDataset(torch.arange(20))
 WITHIN = Path(__file__).parents[2] / "stored" / "aa0622f" / "within-an-epoch"
@@ -119,7 +120,7 @@ class Job:
 
     def run(self, dataset, *, stop=None, epochs=3, steps=None, **options) -> dict[int, list[list[int]]]:
         """The batches that it reads, by epoch. `stop`: after so many steps of the job."""
-        run, seen = self.begin(), {}
+        run, seen = self.begin(), Notes()
         for epoch in run.epochs(epochs) if steps is None else run.epochs(steps=steps):
             seen[epoch] = []
             for batch in run.batches(dataset, **options):
@@ -211,7 +212,7 @@ def test_a_job_with_a_step_limit_resumes_at_its_position_in_the_epoch(job):
 
 def test_an_epoch_with_two_batch_loops_resumes_inside_the_first_loop(job):
     def read(batch_size, stop=None):
-        run, seen = job.begin(checkpoint_every_steps=1), []
+        run, seen = job.begin(checkpoint_every_steps=1), Record()
         for _ in run.epochs(1):
             for dataset in (NUMBERS, TensorDataset(torch.arange(100, 110))):
                 for batch in run.batches(dataset, batch_size):

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
+from orch_core.contracts.errors import LoopError
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
 
 WIDTH, BATCH = 4, 6
@@ -112,10 +113,11 @@ def test_a_hidden_state_reused_across_passes_is_reported_even_if_it_is_detached_
     assert "self.state" in train(alone(shards=1), body, outer=detach)
 
 
-def test_a_tensor_reused_from_another_shard_of_the_same_step_is_reported(alone):
+def test_a_tensor_reused_from_another_shard_of_the_same_step_ends_the_job(alone):
     body = Recurrent()
     body.state = torch.zeros(WIDTH)
-    assert "self.state" in train(alone(shards=2), body, steps=2)
+    with pytest.raises(LoopError, match=r'body\.state hands values of each sample .* run\.carry\("state"\)'):
+        train(alone(shards=2), body, steps=2)
 
 
 class Harmless:

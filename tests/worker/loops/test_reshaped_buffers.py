@@ -48,7 +48,7 @@ def script(run, happened, kind=Growing):
     model = initial(kind())
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     run.prepare(model, optimizer)
-    for _ in run.epochs(EPOCHS):
+    for _ in run.epochs(EPOCHS, loss_per_shard=True):
         for batch in run.batches(data(), BATCH):
             for x, y in batch:
                 happened("pass", run)

@@ -9,6 +9,7 @@ from torch.optim import lr_scheduler
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import NEWEST
+from tests.support.records import Record
 
 EPOCHS = 6
 
@@ -77,7 +78,7 @@ def train(alone, tmp_path):
         loader = run.loader(torch.ones(samples, 1), batch_size=batch_size)
         model, optimizer, scheduler = build(make, epochs, len(loader) // (every or len(loader)), lr)
         run.prepare(model, optimizer, scheduler)
-        rates = []
+        rates = Record()
         for _ in run.epochs(epochs) if limit is None else run.epochs(steps=limit):
             for number, x in enumerate(loader, 1):
                 optimizer.zero_grad()

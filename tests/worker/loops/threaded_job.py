@@ -8,6 +8,8 @@ import asyncio
 import socket
 import threading
 import time
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 import torch
@@ -34,10 +36,12 @@ from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.standalone import standalone_bridge
 from orch_runtime.worker.view.state_receiver import StateReceiver
 from orch_testing.polling import hang_limit, wait_until
+from tests.support import own_modules  # noqa: F401
 
 HANG_S = hang_limit(120.0)
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40
 STEPS = EPOCHS * SAMPLES // BATCH
+_TRIAL_LOCK = threading.Lock()
 
 
 def data():
@@ -80,6 +84,30 @@ def script(run, happened=lambda what, run: None, batch_size=BATCH):
     return history
 
 
+def outside_of_trials(happened):
+    """Return a callback for a script. It has no closure, in which orch would take the test's objects for state."""
+    return partial(lambda act, what, run: None if run._session.is_in_trial else act(what, run), happened)
+
+
+def take_turns_in_trials(session):
+    """Let one worker at a time run a trial's pass, which replaces `sys.stdout` and other globals of the process."""
+    steps = session.steps
+    start = steps.start
+
+    def start_with_lock(*arguments):
+        start(*arguments)
+        set_aside = steps.gradients.set_aside
+
+        @contextmanager
+        def locked():
+            with _TRIAL_LOCK, set_aside():
+                yield
+
+        steps.gradients.set_aside = locked
+
+    steps.start = start_with_lock
+
+
 class Worker(threading.Thread):
     def __init__(self, name, job, *, late=False):
         super().__init__(name=name, daemon=True)
@@ -90,6 +118,7 @@ class Worker(threading.Thread):
         self.bridge.set_instructions(Instructions(restore=restore), job_runs=late or bool(job.spec.resume), awaits=True)
         self.bridge.leave = self.give_way
         self.session = Session(WorkerSettings(job.spec, self.id, started_at=job.started_at), self.bridge)
+        take_turns_in_trials(self.session)
         if job.strategy is not None:
             job.use_strategy(self.session)
         self.dead = False
@@ -165,8 +194,7 @@ class Job:
         self.look = threading.Event()
         self.strategy = strategy
         self.script = script
-        # A function, because a replay of a loop's body would roll back the object of a method that the body calls.
-        self.happened = lambda what, run: happened(self, what, run)
+        self.happened = outside_of_trials(partial(happened, self))
         self._is_over = False
         self._lock = threading.RLock()
         self._dealt = threading.Condition(self._lock)
@@ -365,7 +393,7 @@ def alone(strategy=None, script=script, happened=lambda what, run: None, **spec)
     session = Session(setting, standalone_bridge(setting))
     if strategy is not None:
         Job.use_strategy(type("Fake", (), {"strategy": strategy})(), session)
-    history = script(Run(session), happened)
+    history = script(Run(session), outside_of_trials(happened))
     return session.steps.ending.finished(), history
 
 

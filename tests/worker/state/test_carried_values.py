@@ -8,6 +8,7 @@ from torch.utils.data import TensorDataset
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import NEWEST
 from orch_runtime.worker.state.carried_values import CarriedValues, decode, encode
+from tests.support.records import Record
 
 SAMPLES, BATCH = 12, 4
 
@@ -65,7 +66,7 @@ def test_an_lstm_that_keeps_its_hidden_state_between_steps_matches_plain_pytorch
 
 
 def test_a_pass_sees_the_per_shard_state_left_by_its_shards_previous_pass_even_across_epochs(alone):
-    run, found = alone(shards=2), []
+    run, found = alone(shards=2), Record()
     carried = run.carry(last=None)
 
     def body(numbers):
@@ -90,7 +91,7 @@ def test_a_pass_sees_the_per_shard_state_left_by_its_shards_previous_pass_even_a
 
 
 def test_assigning_to_per_shard_state_outside_a_pass_sets_the_value_for_all_shards(alone):
-    run, found = alone(shards=2), []
+    run, found = alone(shards=2), Record()
     carried = run.carry(count=0)
 
     def head():
@@ -105,7 +106,7 @@ def test_assigning_to_per_shard_state_outside_a_pass_sets_the_value_for_all_shar
 
 
 def test_a_value_carried_to_a_shards_next_pass_keeps_edits_made_in_the_pass_and_ignores_later_edits(alone):
-    run, found = alone(shards=1), []
+    run, found = alone(shards=1), Record()
     first = torch.zeros(2)
     carried = run.carry(seen=[], total=first)
 
@@ -126,7 +127,7 @@ def test_a_value_carried_to_a_shards_next_pass_keeps_edits_made_in_the_pass_and_
 
 
 def test_a_shard_that_gets_no_samples_from_a_short_last_batch_keeps_its_per_shard_state(alone):
-    run, found = alone(shards=2), []
+    run, found = alone(shards=2), Record()
     carried = run.carry(last=None)
 
     def body(numbers):
@@ -151,7 +152,7 @@ def test_the_script_can_read_the_per_shard_state_of_all_shards_after_a_steps_pas
 
 
 def test_changing_the_shard_count_resets_the_scripts_per_shard_state_to_its_initial_values(alone):
-    run, found = alone(shards=1, cuts=((2, 2),)), []
+    run, found = alone(shards=1, cuts=((2, 2),)), Record()
     carried = run.carry(passes=0)
 
     def body(numbers):
@@ -164,7 +165,7 @@ def test_changing_the_shard_count_resets_the_scripts_per_shard_state_to_its_init
 
 def test_a_resumed_script_can_register_per_shard_state_that_the_checkpoint_does_not_have(alone, tmp_path):
     train(alone(shards=3, checkpoint=str(tmp_path)), lambda numbers: None)
-    run, found = alone(shards=1, checkpoint=str(tmp_path), resume=(NEWEST,)), []
+    run, found = alone(shards=1, checkpoint=str(tmp_path), resume=(NEWEST,)), Record()
     carried = run.carry(passes=0)
 
     def body(numbers):

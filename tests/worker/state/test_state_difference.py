@@ -2,6 +2,7 @@
 
 import json
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -87,7 +88,8 @@ def test_two_equal_tensors_in_the_state_that_a_joiner_receives_do_not_share_memo
 
 
 def test_a_state_transfer_skips_hashing_a_tensor_if_sampled_values_already_differ_from_the_joiners_copy(monkeypatch):
-    monkeypatch.setattr(state_difference.hashlib, "sha256", lambda data: pytest.fail("the samples differ"))
+    hashes = SimpleNamespace(sha256=lambda data: pytest.fail("the samples differ"))
+    monkeypatch.setattr(state_difference, "hashlib", hashes)
     transfer([random(40, 40, seed=1)], [random(40, 40)])
 
 

@@ -120,10 +120,10 @@ def test_a_new_worker_leaves_an_is_open_flag_false_and_warns_because_it_lacks_th
     assert (pass_on(state, new), tally.is_open, tally.Progress.steps) == (["tally.is_open"], False, 1)
 
 
-def test_a_new_worker_warns_that_a_large_cache_and_a_partly_read_iterator_were_not_restored(start, monkeypatch):
+def test_a_new_worker_warns_that_a_partly_read_iterator_was_lost_but_not_of_a_data_sets_cache(start, monkeypatch):
     monkeypatch.setattr(indirect_state, "SENT_BYTES", 100)
     tally, variables, state = start()
     variables["loader"].dataset.dataset.cache |= {0: torch.zeros(20), 1: torch.zeros(20)}
     next(tally.numbers)
-    assert pass_on(state.state_dict(), start()[2]) == ["tally.numbers, loader.dataset.dataset.cache"]
+    assert pass_on(state.state_dict(), start()[2]) == ["tally.numbers"]
     assert state.state_dict()["changes"] == {}

@@ -29,7 +29,7 @@ class Follower:
         start = None if orders.start is None else (orders.start.url, orders.start.name)
         self.session = ReplaySession(orders.spec, orders.started_at, start, self)
         if orders.ignores_script_seeds:
-            self.session.seed.ignore_script()
+            self.session.follow_earlier_release()
         self._debugger = None if orders.debugger is None else Debugger(*orders.debugger, lambda: self.end(Ended()))
         self._inspector: Inspector | None = None
         self._unvisited = dict(orders.compared)

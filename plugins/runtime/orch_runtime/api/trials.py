@@ -20,6 +20,7 @@ from orch_runtime.worker.trials.outcomes import (
     in_sequence,
     joined,
     summed,
+    with_declared,
 )
 from orch_runtime.worker.trials.trial import Trial
 from orch_runtime.worker.trials.trial_passes import RunPieces, Selection, StepPass, TrialPasses, TrialRun, sandbox

@@ -3,6 +3,7 @@
 from orch_runtime.worker.variables.dormant_containers import DormantContainers
 from orch_runtime.worker.variables.indirect_state import IndirectState
 from orch_runtime.worker.variables.iterator_positions import advanced, count_of, idle_iterators
+from orch_runtime.worker.variables.later_values import Callers, Place, later_places, read_too_early
 from orch_runtime.worker.variables.object_changes import (
     APPEND,
     BIND,
@@ -27,6 +28,7 @@ from orch_runtime.worker.variables.object_changes import (
     set_aside,
 )
 from orch_runtime.worker.variables.object_scopes import drawing
+from orch_runtime.worker.variables.pass_variables import PassVariables, undoable
 from orch_runtime.worker.variables.script_state import (
     EarlierState,
     EarlierVariables,
@@ -36,6 +38,5 @@ from orch_runtime.worker.variables.script_state import (
     listed,
 )
 from orch_runtime.worker.variables.script_variables import MANY, ScriptObjects, scope_name, scopes_of
-from orch_runtime.worker.variables.variable_holders import GeneratorState, Variables
-from orch_runtime.worker.variables.variable_liveness import Access, passed_variables, read_before, read_later
-from orch_runtime.worker.variables.variable_table import SCALARS, Entry, Kind, Path, Table, shown
+from orch_runtime.worker.variables.variable_holders import GeneratorState
+from orch_runtime.worker.variables.variable_table import Entry, Kind, Path, Table, shown

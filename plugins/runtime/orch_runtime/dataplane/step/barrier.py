@@ -6,6 +6,7 @@ finished step n - 1. So a member that has completed step n knows that all others
 """
 
 import json
+from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -19,6 +20,7 @@ from orch_core.contracts.ids import Shard
 from orch_runtime.protocol.worker.lineage import Stamp
 
 NOT_HERE = -1  # the digest of a tensor that this member does not hold
+OUTCOMES = "outcomes"  # the key that checkpoints leave out
 STATE_LOST = "the sync strategy lost some of its state"
 
 
@@ -70,6 +72,8 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     interrupts: bool = False  # it votes to `stop` only because the job was stopped from outside
     # a summary of a few samples if the view has a new member; not stored: see `data_comparison.py`
     data_probe: bytes = b""
+    # the script's values that its passes have computed, which may include shards that it has given up since
+    outcomes: Mapping[Shard, bytes] = field(default_factory=dict)
 
 
 EMPTY_PART = BarrierPart()
@@ -147,6 +151,11 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         **({"misled": True} if part.sent_too_early else {}),
         **({"frozen": part.frozen} if part.frozen else {}),
         **({"leftovers": part.leftovers} if part.leftovers else {}),
+        **(
+            {OUTCOMES: [[shard, b64encode(sent).decode()] for shard, sent in part.outcomes.items()]}
+            if part.outcomes
+            else {}
+        ),
     }
 
 
@@ -186,6 +195,7 @@ def decode(raw: Any) -> BarrierPart:
             rewritten=tuple(map(int, raw.get("rewritten", ()))),
             coverage={Shard(int(shard)): _floats(values) for shard, values in raw.get("coverage", ())},
             logged_outside={str(name): (int(n), float(value)) for name, (n, value) in raw.get("outside", {}).items()},
+            outcomes={Shard(int(shard)): b64decode(text) for shard, text in raw.get(OUTCOMES, ())},
             forms=str(raw.get("forms", "")),
             stamp=Stamp(*raw.get("stamp", ())),
             payload=str(raw.get("said", "")),

@@ -80,6 +80,11 @@ class Decision:
         return {name: (0.0 if total is None else total, sum(weights[name].values())) for name, total in totals.items()}
 
     @property
+    def outcomes(self) -> dict[Shard, bytes]:
+        """The script's values that each shard's pass has computed. A shard without any is left out."""
+        return {shard: sent for part in self.parts for shard, sent in part.outcomes.items() if shard in part.shards}
+
+    @property
     def sync_means(self) -> dict[str, float]:
         """The values that the sync strategy has logged, averaged in the order of the shards."""
         if not (logged := {shard: values for part in self.parts for shard, values in part.sync_logged.items()}):

@@ -204,6 +204,15 @@ class IndexedLoader(Loader):
             probes: list[Probe] = self._samples.load(task) if self._pool is None else self._pool.take(task)
         return probes
 
+    def read(self, task: ShardSamples) -> list[Any]:
+        if self._pool is not None:  # the data set may open its files on first use, which must not precede a fork
+            return [*self._pool.take(replace(task, is_collated=False))]
+        with Generators.now():
+            return self._samples.read(task)
+
+    def collate(self, samples: list[Any]) -> Any:
+        return self._moved(self._samples.collate(samples))
+
     def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Load a shard of an earlier batch again, and return a set that contains the checksum of its samples.
 

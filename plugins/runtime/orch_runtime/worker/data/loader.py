@@ -91,6 +91,14 @@ class Loader(ABC):
     def load(self, task: ShardSamples) -> Any:
         """Return a shard's collated samples on the device."""
 
+    def read(self, task: ShardSamples) -> list[Any]:
+        """Return the samples of `task` uncollated, for a trial. A loader that cannot do that has no trials."""
+        raise NotImplementedError
+
+    def collate(self, samples: list[Any]) -> Any:
+        """Collate some results of :meth:`read`, which it may modify, and move them to the device."""
+        raise NotImplementedError
+
     @abstractmethod
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load placeholder samples for an iteration whose gradient is discarded.

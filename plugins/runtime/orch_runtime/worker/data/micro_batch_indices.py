@@ -35,6 +35,13 @@ class MicroBatchIndices(IndexedLoader):
     def probe(self, start: int, times: int) -> list[Probe]:
         return []  # the script reads its data itself
 
+    def read(self, task: ShardSamples) -> list[int]:
+        return [*task.own]
+
+    def collate(self, samples: list[int]) -> int:
+        (index,) = samples
+        return index
+
     def describe(self, task: ShardSamples) -> str:
         first = task.samples[0]
         last = task.samples[-1]

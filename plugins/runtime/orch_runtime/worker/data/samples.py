@@ -18,7 +18,7 @@ FEW = 2  # samples in an iteration whose gradient is discarded: BatchNorm needs 
 NO_SHARD = Shard(-1)
 WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
-Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...], int]  # see ShardSamples.key
+Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...], int, bool]  # see ShardSamples.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +32,9 @@ class ShardSamples:
     start: int = 0  # the batch's position in the epoch's order
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
     slice: Slice = UNSLICED  # the part of `samples` that is this process's
-    chosen: tuple[int, ...] = ()  # for a replay: if given, only these positions of `samples` are loaded
+    chosen: tuple[int, ...] = ()  # for a replay or trial: if given, only these positions of `samples` are loaded
     probes: int = 0  # if given, the samples are only summarized, this many times: see `sample_probes.py`
+    is_collated: bool = True
 
     @property
     def own(self) -> Sequence[Any]:
@@ -50,7 +51,7 @@ class ShardSamples:
 
     @property
     def key(self) -> Key:
-        return self.epoch, self.batch, self.shard, self.pieces, self.slice, self.chosen, self.probes
+        return self.epoch, self.batch, self.shard, self.pieces, self.slice, self.chosen, self.probes, self.is_collated
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -82,6 +83,8 @@ class Samples:
                 self.dataset, task.samples, lambda index: self.read(replace(task, samples=[index]))[0], task.probes
             )
         items = self.read(task, seeded=seeded)
+        if not task.is_collated:
+            return items
         if seeded:
             seed = seed_of("collate", self.seed, task.epoch, task.batch, task.shard)
             seed_sample(slice_seed(seed, task.slice.number))

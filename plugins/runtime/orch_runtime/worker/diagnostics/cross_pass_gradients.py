@@ -15,7 +15,7 @@ tracking keeps no tensor alive.
 import logging
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
@@ -37,7 +37,6 @@ LARGE_BYTES = 64 << 20  # in larger storages a partial overwrite counts as a com
 MOST_ITEMS = 100  # items of a container that are searched for a tensor's name
 REPLACING = ("copy_", "zero_", "fill_")  # operations that overwrite without reading
 
-type Observer = Callable[[Any, Sequence[Any], Mapping[str, Any], Any], None]
 
 logger = logging.getLogger(__name__)
 
@@ -90,21 +89,12 @@ class Provenance(TorchDispatchMode):
         left: The tensor storages that the previous pass has written and that still exist, by address.
         own: The input data of this pass and the trained parameters.
         restored: The tensors that every worker has when a pass begins: parameters and buffers.
-        observe: A callback that receives each operator, its arguments, its keyword arguments and its result.
-            Operators that only create a tensor view are skipped.
     """
 
     supports_higher_order_operators = True
 
-    def __init__(
-        self,
-        left: Mapping[int, LeftoverStorage],
-        own: Iterable[Tensor],
-        restored: Iterable[Tensor],
-        observe: Observer | None,
-    ) -> None:
+    def __init__(self, left: Mapping[int, LeftoverStorage], own: Iterable[Tensor], restored: Iterable[Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._observe = observe
         self._lost = False  # an operation could not be tracked
         self._notes: dict[int, Note] = {}  # by address
         self._used: list[Leftover] = []
@@ -159,8 +149,6 @@ class Provenance(TorchDispatchMode):
             except Exception as error:  # noqa: BLE001 - tensors vary widely, and a diagnostic must not end the script
                 logger.warning("event=not-followed operation=%s why=%r", func, str(error) or type(error).__name__)
                 self._lost = True
-        if self._observe is not None and not operation.is_view:
-            self._observe(func, args, kwargs, result)
         return result
 
     def _follow(self, operation: _Operation, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:

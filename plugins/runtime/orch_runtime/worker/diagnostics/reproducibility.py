@@ -28,7 +28,7 @@ from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.worker.stepper import REHEARSAL_SHARD
 from orch_runtime.worker.devices import accelerator
-from orch_runtime.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Observer, Provenance
+from orch_runtime.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Provenance
 from orch_runtime.worker.internals import torch_private
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.state.leftover_gradients import MISSED
@@ -51,9 +51,8 @@ ADVICE = {
         "torch.initial_seed() in its __iter__. See docs/reference/streams.md"
     ),
     DIFFERENT: (
-        "It lacks something that your script has made before, or draws random numbers that orch does not seed. Let "
-        "run.keep() hold what the outer body changes, and run.carry() what a pass changes: "
-        "see docs/reference/training-api.md"
+        "It lacks something that your script has made before, such as the position of an iterator, or draws random "
+        "numbers that orch does not seed: see docs/reference/training-api.md"
     ),
     OTHER_DATA: (
         "So your script regenerates them in each epoch, from the model or from random numbers that orch does not seed. "
@@ -80,11 +79,10 @@ class Reproducibility:
     def begin_step(self) -> None:
         self.gradient_checksum = 0
 
-    def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
+    def watch(self, step: int, data: Any) -> AbstractContextManager[object]:
         """Return a context manager that detects whether the pass over `data` uses tensors from an earlier pass.
 
-        It is active only in steps 1, 2, 10, 11, 100, 101 and so on. While active, it also passes the tensor operations
-        to the callback `observe`.
+        It is active only in steps 1, 2, 10, 11, 100, 101 and so on.
         """
         self._passes += 1
         # Compiled kernels are invisible to a dispatch mode. And some PyTorch releases never compile a function that is
@@ -93,7 +91,7 @@ class Reproducibility:
             self._left = {}
             return nullcontext()
         trained = [parameter for parameter in self._prepared.parameters if parameter.requires_grad]
-        self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored(), observe)
+        self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored())
         return self._watch
 
     def end_pass(self, shard: Shard, gradients: Sequence[Tensor | None]) -> None:

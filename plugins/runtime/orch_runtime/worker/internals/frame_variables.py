@@ -14,7 +14,7 @@ import gc
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from inspect import CO_GENERATOR, CO_OPTIMIZED, CO_VARARGS, CO_VARKEYWORDS
-from types import CodeType, FrameType, GeneratorType
+from types import CodeType, FrameType
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
@@ -163,15 +163,6 @@ def readers(iterator: object) -> Iterator[object]:
             yield reader
 
 
-def generator(frame: FrameType) -> object:
-    """Return the generator that owns `frame`."""
-    return next(
-        referrer
-        for referrer in gc.get_referrers(frame)
-        if type(referrer) is GeneratorType and referrer.gi_frame is frame
-    )
-
-
 def _shift_bar(frame: FrameType, by: int) -> None:
     """Advance a tqdm progress bar by `by` items. Do nothing unless `frame` is running the bar's ``__iter__``.
 
@@ -197,7 +188,7 @@ def shift_readers(frame: FrameType, by: int) -> None:
     `frame` is the frame of the running generator. This affects `enumerate`, `islice` and tqdm progress bars.
     """
     assert frame.f_back is not None
-    shift_count(generator(frame), frame.f_back, by, slices=True)
+    shift_count(frame.f_generator, frame.f_back, by, slices=True)
 
 
 def shift_count(iterator: object, frame: FrameType, by: int, *, slices: bool = False) -> None:
@@ -208,13 +199,24 @@ def shift_count(iterator: object, frame: FrameType, by: int, *, slices: bool = F
     is skipping items.
     """
     generators = [caller for caller in callers(frame) if caller.f_code.co_flags & CO_GENERATOR]
-    around = [generator(outer) for outer in generators]
+    around = [outer.f_generator for outer in generators]
     for outer in generators:
         _shift_bar(outer, by)
     sources = [iterator, *around]
     while sources:
         shifted = [reader for reader in gc.get_referrers(*sources) if _shift(reader, sources, by, slices=slices)]
         sources = shifted if slices else []
+
+
+def upcoming_count(iterator: object, frame: FrameType) -> int | None:
+    """Return the number that an `enumerate` around `iterator` will give to the item that `frame` is requesting.
+
+    Return None if there is no `enumerate`.
+    """
+    around = [caller.f_generator for caller in callers(frame) if caller.f_code.co_flags & CO_GENERATOR]
+    # A list, because `readers` refers to itself until it is exhausted.
+    counters = [reader for source in (iterator, *around) for reader in readers(source) if type(reader) is enumerate]
+    return next((int(counter.__reduce__()[1][1]) for counter in counters), None)
 
 
 def _shift(reader: object, sources: Iterable[object], by: int, *, slices: bool) -> bool:

@@ -4,9 +4,9 @@ The script's loop has one iteration per batch, and the code that computes the lo
 have to run that code for several shards of the batch. So orch compiles a copy of the loop body from the script's
 source, and calls it for each further shard. Such a call is a *replay*.
 
-A replay starts with the values that the variables had when the iteration began, and stops after the backward pass. Its
-side effects are then undone (see `object_snapshots.py`). Once all shards are computed, the original iteration continues
-with the code after ``backward()``.
+A replay starts with the values that the variables had when the iteration began, and stops after the backward pass. The
+caller undoes its changes to objects (see `variables/pass_variables.py`). Once all shards are computed, the original
+iteration continues with the code after ``backward()``.
 
 If a loop may need replays, orch checks before the first step that they are possible. If they are not, a LoopError
 explains why.
@@ -18,7 +18,8 @@ import ast
 import copy
 import inspect
 import linecache
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from itertools import islice
@@ -28,7 +29,6 @@ from typing import Any
 
 from orch_core.contracts.errors import LoopError
 from orch_runtime.worker.internals import frame_variables
-from orch_runtime.worker.internals.object_snapshots import ObjectSnapshot, ReachableObjects
 
 type Function = ast.FunctionDef | ast.AsyncFunctionDef
 type Scope = ast.Module | Function
@@ -55,8 +55,8 @@ class Body:
     scope: Scope
     within: str  # the name of the class that defines the function, or empty
     counted: bool  # there is an enumerate() around the samples
+    is_one_pass: bool = False  # the pass is the whole body, and does not end with `backward()`
     _before: Mapping[str, Any] = field(default_factory=dict)  # variables at the start of the current iteration
-    _attributes: ObjectSnapshot = field(default_factory=ObjectSnapshot)  # the contents of objects at that time
     _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
 
     @classmethod
@@ -69,9 +69,7 @@ class Body:
         for the same loop raise that error at once. A caller that catches the error should set this flag, because the
         search is too slow to repeat in every epoch.
         """
-        path = [frame]
-        while path[-1].f_code.co_flags & inspect.CO_GENERATOR and path[-1].f_back is not None:
-            path.append(path[-1].f_back)
+        path = frames_to_loop(frame)
         key = tuple((caller.f_code, caller.f_lasti) for caller in path)
         if (place := (key, path[-1].f_code.co_filename)) in _REFUSED:
             raise LoopError(_REFUSED[place])
@@ -84,6 +82,20 @@ class Body:
                 raise
         depth, reading, counted = _READ[key]
         return cls(path[depth], reading.loop, reading.scope, reading.within, counted)
+
+    @classmethod
+    def at(cls, frame: FrameType, *, is_one_pass: bool) -> Body | None:
+        """Return the body of the `for` loop whose next item `frame` is fetching, or None if there is no such source.
+
+        The result describes the body's variables. Only a result of :meth:`of` may be run.
+        """
+        if (key := (frame.f_code, frame.f_lasti)) not in _LOOPS:
+            try:
+                _LOOPS[key] = _reading(frame)
+            except LoopError:
+                _LOOPS[key] = None
+        reading = _LOOPS[key]
+        return None if reading is None else cls(frame, reading.loop, reading.scope, reading.within, False, is_one_pass)
 
     @property
     def variables(self) -> dict[str, Any]:
@@ -106,17 +118,39 @@ class Body:
         """
         return _stored(self._first_part) - _loop_carried(self.loop)
 
-    def begin(self, values: Mapping[str, Any]) -> None:
-        """Save the loop's variables and objects at the start of an iteration, so that its body can be rerun later.
+    @cached_property
+    def counters(self) -> set[str]:
+        """The variable that gets the number from an enumerate() around the samples, if there is one."""
+        pair = _pair(self.loop.target)
+        return _stored([pair[0]]) if self.counted and pair else set()
 
-        `values` maps variable names to new values. These are assigned in the script before anything is saved.
+    @cached_property
+    def names(self) -> set[str]:
+        """The variables that the loop body mentions up to `backward()`."""
+        return _mentioned(self._first_part)
+
+    @cached_property
+    def names_before_use(self) -> set[str]:
+        """The variables that the body of a loop over batches mentions before it loops over a batch's shards."""
+        before = []
+        for statement in self.loop.body:
+            if isinstance(statement, ast.For) and _mentioned([statement.iter]) & self.targets:
+                break
+            before.append(statement)
+        return _mentioned(before)
+
+    def begin(self, values: Mapping[str, Any], count: int | None = None) -> None:
+        """Save the loop's variables at the start of an iteration, so that its body can be rerun later.
+
+        `values` maps variable names to new values. These are assigned in the script before anything is saved. `count`
+        is the number from an enumerate(), for a rerun that comes before the iteration has received that number.
         """
         if values:
             frame_variables.assign(self.frame, values)
-        known = frame_variables.seen(self.frame, self._needed)
-        if self._loop_carried:
-            self._before = {name: known[name] for name in self._loop_carried if name in known}
-        self._attributes = self._reached.now(known)
+        self._before = frame_variables.seen(self.frame, self._loop_carried) if self._loop_carried else {}
+        if self.counted and count is not None:
+            numbered = dict.fromkeys(self.counters or self.targets, count if self.counters else (count, None))
+            self._before = {**self._before, **numbered}
 
     def for_later(self) -> Body:
         """Return a copy of this object that can rerun the training loop's current iteration at a later time.
@@ -132,7 +166,7 @@ class Body:
     @cached_property
     def _first_part(self) -> list[ast.stmt]:
         """The statements of the loop body up to and including its `backward` call, or all if it has no such call."""
-        return _until_backward(self.loop.body)
+        return [*self.loop.body] if self.is_one_pass else _until_backward(self.loop.body)
 
     @cached_property
     def _changed_inside(self) -> set[str]:
@@ -143,28 +177,6 @@ class Body:
     def _loop_carried(self) -> set[str]:
         """The variables whose values may carry over from one iteration to the next."""
         return _loop_carried(self.loop) | self._changed_inside - self.targets
-
-    @cached_property
-    def _needed(self) -> set[str]:
-        """The variables that must be saved in order to rerun the loop body.
-
-        These are the variables that carry over between iterations, and those that the body uses up to `backward()`.
-        """
-        return {*self._loop_carried, *(path[0] for path in self._named)}
-
-    @cached_property
-    def _named(self) -> set[tuple[str, ...]]:
-        """The names, such as `a.b.c`, that the loop body uses up to `backward()`.
-
-        Names that start with a target of the `for` statement are left out.
-        """
-        paths = {path for statement in self._first_part for node in ast.walk(statement) if (path := _path(node))}
-        return {path for path in paths if path[0] not in self.targets}
-
-    @cached_property
-    def _reached(self) -> ReachableObjects:
-        temporary = _stored(self.loop.body) - _loop_carried(self.loop)
-        return ReachableObjects(self._named, changed=self._changed_inside, temporary=temporary)
 
     @property
     def is_under_way(self) -> bool:
@@ -177,59 +189,64 @@ class Body:
         last = self.loop.body[-1]
         return range(first.lineno, (last.end_lineno or last.lineno) + 1)
 
-    def run(self, data: Any, values: Mapping[str, Any]) -> None:
-        """Run the training loop's body again on the samples `data`, and then undo its side effects.
+    def run(
+        self, data: Any, values: Mapping[str, Any], ended: Callable[[FrameType], None] = lambda frame: None
+    ) -> None:
+        """Run the training loop's body again on the samples `data`, and then reset the script's variables.
 
         Variables start as they were when the iteration began, except those that the mapping `values` overrides. If the
-        body calls `backward()`, the exception `Done` stops it after that call and reaches the caller.
+        body calls `backward()`, the exception `Done` stops it after that call and reaches the caller. Otherwise
+        `ended` is called with the frame of the rerun, when the body has come to its end.
         """
         known = frame_variables.variables(self.frame)
         item = data
         if self.counted and not _pair(self.loop.target):
             name = self.loop.target.id  # type: ignore[attr-defined]  # the only other kind of target
-            item = (self._before.get(name, known[name])[0], data)
+            item = ({**known, **self._before}[name][0], data)
         shared = self.frame.f_globals
         is_module = isinstance(self.scope, ast.Module)
         changed = self._changed_globals
         before = {name: shared[name] for name in changed if name in shared}
-        attributes = self._reached.before_replay(frame_variables.seen(self.frame, self._needed), self._attributes)
         begins_with = {**self._before, **values}
         for name in self._loop_carried - begins_with.keys():  # unset when the iteration began
             known.pop(name, None)
             if name in changed:
                 shared.pop(name, None)
         shared.update({name: value for name, value in begins_with.items() if name in changed})
-        self._attributes.put()
+
+        def items() -> Iterator[Any]:
+            yield item
+            ended(sys._getframe(1))
+
         try:
             if is_module:
-                self._run_in_module(item)
+                self._run_in_module(items())
             else:
-                self._run_in_function({**known, **begins_with}, item)
+                self._run_in_function({**known, **begins_with}, items())
         finally:
-            attributes.put()
             for name in changed:
                 shared.pop(name, None)
             shared.update(before)
 
-    def _run_in_module(self, item: Any) -> None:
-        """Rerun the body of a training loop that is at the top level of a module, with `item` as the loop's value.
+    def _run_in_module(self, items: Iterator[Any]) -> None:
+        """Rerun the body of a training loop that is at the top level of a module, as a loop over `items`.
 
         The body runs in the module's real globals, so that the functions that it calls see the variables that it sets.
         """
         if () not in self._compiled:
             self._compiled[()] = self._code([self._again()])
         variables = self.frame.f_globals
-        variables[ITEMS] = [item]
+        variables[ITEMS] = items
         try:
             exec(self._compiled[()], variables)  # the script's own code
         finally:
             del variables[ITEMS]
 
-    def _run_in_function(self, known: dict[str, Any], item: Any) -> None:
+    def _run_in_function(self, known: dict[str, Any], items: Iterator[Any]) -> None:
         names = tuple(name for name in known if name.isidentifier() and name not in self._not_passed)
         if names not in self._compiled:
             self._compiled[names] = self._function(names)
-        self._compiled[names](known.get("__class__"))(*(known[name] for name in names), [item])
+        self._compiled[names](known.get("__class__"))(*(known[name] for name in names), items)
 
     @cached_property
     def _declared_global(self) -> set[str]:
@@ -277,6 +294,14 @@ class Body:
         return compiled
 
 
+def frames_to_loop(frame: FrameType) -> list[FrameType]:
+    """Return `frame` and its callers, up to the first that is not a generator, such as a progress bar."""
+    path = [frame]
+    while path[-1].f_code.co_flags & inspect.CO_GENERATOR and path[-1].f_back is not None:
+        path.append(path[-1].f_back)
+    return path
+
+
 def replay_variables(frame: FrameType) -> dict[str, Any]:
     """Return the local variables of the copy of the training loop's body that is being run for an extra shard.
 
@@ -304,6 +329,7 @@ class _Reading:
 
 _READ: dict[tuple[tuple[CodeType, int], ...], tuple[int, _Reading, bool]] = {}  # cached results of `_find`
 _REFUSED: dict[object, str] = {}  # and its errors
+_LOOPS: dict[tuple[CodeType, int], _Reading | None] = {}  # cached results of `_reading`
 
 
 def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bool]:
@@ -322,7 +348,7 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
                 raise _changed(f"{type(reader).__name__}()", frame)
             counted = counted or isinstance(reader, enumerate)
         if _delegates(frame):  # as a disabled tqdm does
-            samples = frame_variables.generator(frame)
+            samples = frame.f_generator
             continue
         reading = _reading(frame)
         pair = _pair(reading.loop.target) if counted else None
@@ -336,7 +362,7 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
         if not isinstance(item, ast.Name) or yielded != {item.id} or item.id in _stored(reading.loop.body):
             raise _changed(f"{frame.f_code.co_name}()", frame)
         counted = counted and pair is None
-        samples = frame_variables.generator(frame)
+        samples = frame.f_generator
     raise AssertionError("the outermost frame is no generator")
 
 
@@ -547,6 +573,10 @@ def _changed_inside(body: Iterable[ast.AST]) -> set[str]:
     return names
 
 
+def _mentioned(body: Iterable[ast.AST]) -> set[str]:
+    return {node.id for part in body for node in ast.walk(part) if isinstance(node, ast.Name)}
+
+
 def _pair(target: ast.expr) -> list[ast.expr] | None:
     """Return the two elements of a loop target such as `i, (x, y)`, or None if it is not a pair."""
     return target.elts if isinstance(target, ast.Tuple | ast.List) and len(target.elts) == 2 else None
@@ -595,6 +625,16 @@ def _read_first(body: Sequence[ast.stmt], certain: set[str], read: set[str]) -> 
             for item in statement.items:
                 _note(item, certain, read)
             _read_first(statement.body, certain, read)
+        elif isinstance(statement, ast.If):
+            _note(statement.test, certain, read)
+            branches = {*certain}, {*certain}
+            _read_first(statement.body, branches[0], read)
+            _read_first(statement.orelse, branches[1], read)
+            certain |= set.intersection(*branches)
+        elif isinstance(statement, ast.For):
+            _note(statement.iter, certain, read)
+            _read_first(statement.body, certain | _stored([statement.target]), read)
+            _read_first(statement.orelse, {*certain}, read)
         else:
             _note(statement, certain, read)
             if isinstance(statement, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):

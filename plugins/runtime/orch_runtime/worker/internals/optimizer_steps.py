@@ -12,7 +12,7 @@ from orch_runtime.patch_registry import Patch
 
 PATCH = Patch(
     "torch.optim.optimizer.register_optimizer_step_pre_hook",
-    reason="Notices an optimizer that is not prepared, and training outside of run.epochs().",
+    reason="Notices an update during a trial, and training outside of run.epochs().",
 )
 
 Listener = Callable[[torch.optim.Optimizer], None]

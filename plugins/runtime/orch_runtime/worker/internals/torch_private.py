@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -51,6 +52,17 @@ def with_local_shard(tensor: Any, shard: torch.Tensor) -> torch.Tensor:
     spec = DTensorSpec(tensor.device_mesh, tensor.placements, TensorMeta(tensor.shape, tensor.stride(), shard.dtype))
     result: torch.Tensor = DTensor(shard, spec, requires_grad=False)
     return result
+
+
+def keeping_versions(tensors: tuple[torch.Tensor, ...]) -> AbstractContextManager[object]:
+    """Return a context whose changes to `tensors` a pending backward pass does not notice."""
+    return torch.autograd.grad_mode._unsafe_preserve_version_counter(tensors)
+
+
+def plain_number(tensor: torch.Tensor) -> float:
+    """Return the element of a plain tensor. One that autograd has made of a Python number fails in a dispatch mode."""
+    with torch._C._DisableTorchDispatch():
+        return float(tensor)
 
 
 def is_in_compiler() -> bool:

@@ -5,7 +5,6 @@ PyTorch has no hook for these calls.
 
 import functools
 import weakref
-from collections.abc import Sequence
 from typing import Any, Protocol
 
 from orch_runtime.patch_registry import Patch
@@ -19,10 +18,6 @@ PATCH = Patch(
 
 class Watcher(Protocol):
     """An object that manages the gradients of the script's models, and is notified before each ``zero_grad()``."""
-
-    @property
-    def buffers(self) -> Sequence[Any]:
-        """The buffers of the script's models, such as BatchNorm's running statistics, each with its name."""
 
     def before_zero_grad(self) -> None:
         """Raise an error if clearing the gradients now would give a wrong result."""
@@ -52,9 +47,3 @@ def watch(obj: object, watcher: Watcher) -> None:
 
     zero_grad.is_guarded = True  # type: ignore[attr-defined]
     PATCH.set(owner, "zero_grad", zero_grad)
-
-
-def prepared_buffers() -> list[Any]:
-    """Return the buffers of all models that the script has registered with orch in this process."""
-    watchers = {watcher for reference in _WATCHERS.valuerefs() if (watcher := reference()) is not None}
-    return [buffer for watcher in watchers for buffer in watcher.buffers]

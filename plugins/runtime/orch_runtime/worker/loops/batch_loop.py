@@ -9,7 +9,9 @@ sampler without `set_epoch`. Workers cannot join in the middle of an irregular e
 samples or miscount the steps.
 """
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -23,12 +25,16 @@ from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.seeds import after_seed, seed_all, step_seed
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
+from orch_runtime.worker.internals.backward_patch import intercept_backward
 from orch_runtime.worker.loops import sharding_checks
+from orch_runtime.worker.loops.loop_site import LoopSite
+from orch_runtime.worker.loops.merged_passes import MergedPasses
 from orch_runtime.worker.loops.passes import PassContext, Passes
 from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
 from orch_runtime.worker.outputs.loop_points import Place
 from orch_runtime.worker.step.stopwatch import LOSS
+from orch_runtime.worker.variables.later_values import Callers
 
 LEFT_EARLY = (
     "the inner loop was left early (by break, return, an exception or next()): it must run to its end, because only "
@@ -45,8 +51,6 @@ class Batches:
     def __init__(self, loop: BatchLoop, loader: SeededLoader[Loader]) -> None:
         self._loop = loop
         self._loader = loader
-        if isinstance(loader, IndexedLoader):
-            loader.inherits_processes = True  # scripts call run.batches() anew in each epoch
 
     def __len__(self) -> int:
         return len(self._loader.get())
@@ -54,6 +58,8 @@ class Batches:
     def __iter__(self) -> Iterator[Batch]:
         loader = self._loader.get()
         self._loop.context.seed.check_loader(self._loader.seed)
+        if isinstance(loader, IndexedLoader):
+            loader.inherits_processes = True  # scripts call run.batches() anew in each epoch
         return self._loop.batches(loader)
 
 
@@ -81,8 +87,8 @@ class Batch:
         self.step = step
 
     def __iter__(self) -> Iterator[Any]:
-        self._context.kept_variables.warn_if_unread()
-        return self._loop.inner_loop(self)
+        inner_loops = self._context.inner_loops
+        yield from self._loop.inner_loop(self, partial(inner_loops.open, sys._getframe()))
 
     @property
     def size(self) -> int:
@@ -118,10 +124,15 @@ class Batch:
 
             loss = batch.backward(lambda x, y: F.cross_entropy(model(x), y))
         """
-        for data in self:
+
+        def run_pass(data: Any) -> None:
             loss = loss_of(*data) if isinstance(data, list | tuple) else loss_of(data)
             loss.backward()
             self._context.current_pass.log_loss(loss)
+
+        open_site = partial(self._context.inner_loops.open_calls, sys._getframe(1), loss_of, run_pass)
+        for data in self._loop.inner_loop(self, open_site):
+            run_pass(data)
         return self.means[LOSS]
 
     @property
@@ -202,6 +213,8 @@ class BatchLoop:
             self.is_open = False
             self.end_if_stopped()
             return
+        tracking = self.context.tracking
+        tracking.begin_loop(sys._getframe(1), has_inner_loop=not steps.gradients.is_loader_loop)
         self._begin_loop(loader)
         order = loader.order
         may_stop = position.loops_begun > 1  # the script's code after an epoch expects at least one step in it
@@ -216,6 +229,7 @@ class BatchLoop:
                 self.has_yielded = True
                 self.inner_done = False
                 steps.gradients.stepped = False
+                tracking.begin_batch()
                 yield self.batch
                 self._end_post_backward()
                 self.batch = self.newest = None
@@ -235,6 +249,7 @@ class BatchLoop:
             self.context.main_code.reach(Place.AFTER_BATCHES)
             steps.leave_batches(cursor, whole=position.is_exhausted, is_over=position.is_over)
             self.context.main_code.arrive()
+            tracking.check_arrival()
             # An irregular epoch can be saved only after its closing code, so a whole one runs that code first.
             is_whole_and_unsaved = position.is_exhausted and steps.history.irregular
             if steps.end_reason and not is_whole_and_unsaved:
@@ -257,6 +272,7 @@ class BatchLoop:
             self._data_position.mark_irregular()
         self._has_several_loops = self._has_several_loops or position.loops_begun > 0
         position.begin_loop(loader)
+        self.context.inner_loops.forget()
         self.context.double_resume.check_batches(loader.length)
         loader.slice = self.context.slice
         if self.context.sliced is not None and isinstance(loader, IndexedLoader):
@@ -395,17 +411,15 @@ class BatchLoop:
 
     # ---------------------------------------------------------------- the inner loop
 
-    def inner_loop(self, batch: Batch) -> Iterator[Any]:
-        """Run one step for ``for x, y in batch``: yield the samples of each shard that this worker computes."""
+    def inner_loop(self, batch: Batch, open_site: Callable[[], LoopSite]) -> Iterator[Any]:
+        """Run one step for ``for x, y in batch``: yield the samples of each shard that this worker computes.
+
+        `open_site` returns the script's loop, whose values are merged.
+        """
         self.enter(batch)
-        self.context.partial_values.check_loop(self._call)
-        passes = self.passes_of(batch)
         try:
-            for shard in passes.run_step():
-                data = passes.begin(shard)
-                with passes.watched(data):
-                    yield data
-                passes.end()
+            passes = self.passes_of(batch, open_site() if self.context.whole_batch.is_wanted else None)
+            yield from _merged_passes(self.context, passes) if isinstance(passes, MergedPasses) else _passes(passes)
         except GeneratorExit:
             self._steps.gradients.leave_pass()
             self._steps.carried.leave()
@@ -425,8 +439,10 @@ class BatchLoop:
             raise self._guard.wrong("batch.part outside of a pass: read it in the inner loop")
         return report.part
 
-    def passes_of(self, batch: Batch) -> Passes:
-        return Passes(self.context, self._loader, batch.step, self._position.start)
+    def passes_of(self, batch: Batch, site: LoopSite | None = None) -> Passes:
+        """Return the passes of the step on `batch`, which merge the values of the loop `site` if it is given."""
+        arguments = self.context, self._loader, batch.step, self._position.start
+        return Passes(*arguments) if site is None else MergedPasses(*arguments).in_loop(site)
 
     def enter(self, batch: Batch) -> None:
         """Begin the script's loop over the shards of `batch`.
@@ -463,3 +479,28 @@ class BatchLoop:
         self.had_gradient = self.had_gradient or passes.had_gradient
         self._samples_read = passes.samples_read
         seed_all(step_seed(self.context.seed.value, passes.step), self.context.generator)
+
+
+def _passes(passes: Passes) -> Iterator[Any]:
+    for shard in passes.run_step():
+        data = passes.begin(shard)
+        with passes.watched(data):
+            yield data
+        passes.end()
+
+
+def _merged_passes(context: PassContext, passes: MergedPasses) -> Iterator[Any]:
+    site = passes.site
+    intercept_backward(context.whole_batch)
+    try:
+        for shard in passes.run_step():
+            if passes.is_trial_due:
+                passes.run_trial()
+            data = passes.begin(shard)
+            with passes.watched(data):
+                yield data
+            passes.observe(None if site.body is None else Callers(site.body.frame, ()))
+            passes.end()
+        passes.merge(passes.observed.places, is_own=context.steps.work.passes > 0 and not passes.is_rehearsal)
+    finally:
+        context.inner_loops.close(site)

@@ -1,6 +1,8 @@
 """Tracking of the running forward and backward pass, including the metrics and the weight that the script gives it."""
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import SupportsFloat
 
@@ -29,19 +31,40 @@ class PassReport:
     backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
     slices_weight: float | None = None  # the sum of those weights, if they are from ``run.weigh``
 
+    # What the rule that trials have found for the loop makes of this pass: see `pass_weights.py`.
+    counts: dict[str, SupportsFloat] = field(default_factory=dict)  # the loss's divisors
+    graph: int = 0  # a checksum of the loss's last operations
+    backward_calls: int = 0
+    divisor: tuple[SupportsFloat, float] | None = None  # the one that weights the gradient, and its value for a sample
+    is_added: bool = False  # the batch's gradient is the sum of its shards' gradients
+    logged_weights: dict[str, float] = field(default_factory=dict)  # of the values that are not weighted as it is
+
+    @property
+    def is_summed(self) -> bool:
+        """Whether the gradient counts in full, whatever its samples."""
+        return self.is_added and self.weight is None
+
+    @property
+    def own_weight(self) -> float | None:
+        """The weight of this process's gradient, or None if that is its number of samples and the script gave none."""
+        if self.weight is not None or self.divisor is None:
+            return self.weight
+        weight = float(self.divisor[0]) / self.divisor[1]
+        return None if math.isclose(weight, self.counted, rel_tol=1e-6) else weight
+
     def read_logged(self) -> dict[str, float]:
         """Return the logged values as numbers. This waits for the device if some have not arrived."""
         return {name: float(value) for name, value in self.logged.items()}
 
 
 class CurrentPass:
-    """The training or evaluation pass that the script is in, if any. `on_end` is called at the end of each pass."""
+    """The training or evaluation pass that the script is in, if any."""
 
-    def __init__(self, steps: StepDriver, prepared: Prepared, reporter: Reporter, on_end: Callable[[], None]) -> None:
+    def __init__(self, steps: StepDriver, prepared: Prepared, reporter: Reporter) -> None:
         self._steps = steps
         self._prepared = prepared
         self._reporter = reporter
-        self._on_end = on_end
+        self.is_in_trial = False
         self.report: PassReport | None = None  # None outside a pass
         self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
 
@@ -51,14 +74,26 @@ class CurrentPass:
         The step, shard and samples are also written to a file, so that the agent can name them if this process crashes.
         """
         self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
-        self.report.counted = len(task.slice.positions(len(task.samples)))
+        self.report.counted = len(task.slice.positions(len(task.chosen or task.samples)))
         self.had_placeholder |= len(task.samples) < task.slice.of
         self._reporter.note(self._steps.global_step, shard, self.report.samples)
         return self.report
 
     def end(self) -> None:
-        self._on_end()
         self.report = None
+
+    @contextmanager
+    def in_trial(self, task: ShardSamples) -> Iterator[PassReport]:
+        """Return a context for a trial's pass, which may interrupt a pass of the step."""
+        outer = self.report
+        self.is_in_trial = True
+        try:
+            yield self.begin(task.shard, task)
+        finally:
+            self.is_in_trial = False
+            self.report = outer
+            if outer is not None:
+                self._reporter.note(self._steps.global_step, outer.shard, outer.samples)
 
     def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
         """Log `loss` as a metric of the current pass, after dividing it by the GradScaler's scale.

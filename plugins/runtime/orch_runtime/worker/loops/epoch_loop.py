@@ -74,6 +74,8 @@ class Epochs:
         if not steps.started:
             context.double_resume.end_setup()
             context.main_code.search_script()
+            if position.is_own_loop:
+                context.tracking.begin(sys._getframe(1))
             context.prepared.close()
             sharding_checks.check_setup(context.mesh, context.prepared, steps.carried.names)
             steps.carried.holds_results = steps.carried.name in context.prepared.internal
@@ -102,10 +104,7 @@ class Epochs:
                 steps.epoch.begin(position.epoch)
                 if position.preinstalls:
                     steps.starting_point.preinstall_state()
-                if steps.starting_point.has_waiting_state:
-                    context.kept_variables.rewind_to_epoch_start(sys._getframe(1))
-                else:
-                    context.kept_variables.assign_between_epochs(sys._getframe(1))
+                context.tracking.begin_epoch(is_repeated=steps.starting_point.has_waiting_state)
                 if position.is_own_loop:
                     steps.starting_point.settle_first_rates()
                 context.reporter.tell_epoch(position.epoch)
@@ -114,16 +113,16 @@ class Epochs:
                 seed_all(epoch_seed(context.seed.value, position.epoch), context.generator)
                 yield position.epoch
                 self._guard.check()
+                context.tracking.stand_between_epochs(sys._getframe(1))
                 context.double_resume.check_epoch_end(position.epoch)
                 self._check_for_own_loader()
                 if position.is_exhausted or not position.is_over:
                     position.epoch = max(position.epoch + 1, steps.cursor.epoch)
                     position.is_exhausted = True  # the epoch is over, even if its batches were left early
-                    context.kept_variables.read_after_epoch(sys._getframe(1))
         except GeneratorExit:
             is_deliberate = is_breaking(sys._getframe().f_back)
             if position.is_exhausted and is_deliberate:
-                context.kept_variables.read_after_epoch(sys._getframe(1))
+                context.tracking.stand_between_epochs(sys._getframe(1))
             position.in_epochs = False
             self._leave_early()
             if is_deliberate and position.is_own_loop and not self._batch_loop.is_open:
@@ -138,7 +137,7 @@ class Epochs:
         self._end_if_stopped(is_in_epoch=False)
         position.in_epochs = False
         self._end()
-        context.kept_variables.assign_between_epochs(sys._getframe(1))
+        context.tracking.check_arrival()
         self._seed_end()
 
     def _seed_end(self) -> None:

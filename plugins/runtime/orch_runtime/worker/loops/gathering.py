@@ -16,6 +16,7 @@ import base64
 import itertools
 import json
 from collections.abc import Callable, Iterable, Mapping
+from types import FrameType
 from typing import Any
 
 import torch
@@ -29,6 +30,7 @@ from orch_runtime.worker.loops.loop_setup import LoopSetup
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.state.carried_values import decode, encode
 from orch_runtime.worker.state.stored_secrets import GATHERED
+from orch_runtime.worker.variables.object_changes import is_equal
 
 EXCHANGED = 24 * 1024 * 1024  # characters from all members in one exchange, which may be forwarded as one message
 REMEMBERED = 64 * 1024  # the most characters of one gather that are kept for workers that join within the epoch
@@ -45,18 +47,21 @@ class Gathering:
         self._me = me
         self._is_main = is_main
 
-    def gather(self, value: Any) -> list[Any]:
+    def gather(self, value: Any, caller: FrameType) -> list[Any]:
         """Collect `value` from every member, and return the values in the order in which the view lists the members.
 
-        After training has ended, the list contains only this worker's value.
+        After training has ended, the list contains only this worker's value. A merged total is listed once.
         """
         self._loops.check_between_steps("run.gather()")
         if not self._steps.may_exchange:
             return [value]
         if self._loops.context.mesh.slices == 1:
-            return [*self._gather(value, "run.gather()").values()]
-        slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
-        return [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
+            values = [*self._gather(value, "run.gather()").values()]
+        else:
+            slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
+            values = [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
+        is_merged = self._loops.is_merged_total(caller) and all(is_equal(values[0], other) for other in values[1:])
+        return values[:1] if is_merged else values
 
     def map[Item, T](self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         """Return ``[act(item) for item in items]``, with the items divided among the members.

@@ -19,8 +19,9 @@ extra iteration with placeholder samples, so that it still updates its weights.
 import sys
 import time
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from enum import Enum
 from functools import partial
 from types import CodeType, FrameType
@@ -29,11 +30,10 @@ from typing import Any
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.backward_patch import intercept_backward
-from orch_runtime.worker.internals.loop_body import OTHER_LOOP, Body, Done, replay_variables
+from orch_runtime.worker.internals.loop_body import OTHER_LOOP, Body, Done
 from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
 from orch_runtime.worker.loops.passes import Passes
@@ -51,17 +51,16 @@ class IterationStage(Enum):
     OUTER = "after its backward pass"
 
 
-class LoaderLoop:
+class LoaderLoop(ABC):
     """The iterator of one training loop over ``run.loader``. It also handles the script's ``loss.backward()``.
 
-    The flag `shares` says whether this worker may be assigned several shards of one batch. orch then runs the body of
-    the script's loop again for each additional shard.
+    A subclass supplies `__next__`, and computes the shards in `_compute`: see `own_loop.py` and the adapters.
     """
 
     shifts_slices = False  # an islice() around the loop counts the batches that a late worker has skipped
     saves_early_failures = True  # the step's state is saved after an exception before the backward pass
 
-    def __init__(self, batch_loop: BatchLoop, loader: Loader, *, shares: bool) -> None:
+    def __init__(self, batch_loop: BatchLoop, loader: Loader) -> None:
         if batch_loop.context.spec.recut_after_s is not None and not self.saves_early_failures:
             raise ConfigurationError(FRAMEWORK_LOOP)
         self._batch_loop = batch_loop
@@ -69,10 +68,6 @@ class LoaderLoop:
         self._loader = loader
         self._steps = self._context.steps
         self._batches = batch_loop.batches(loader, "run.loader()")
-        self._kept = self._context.kept_variables
-        self._variables = self._kept.values
-        self._carried = self._steps.carried
-        self._shares = shares
         self._body: Body | None = None
         self._given = 0  # iterations so far, as an enumerate() around this iterator counts them
         self._stage = IterationStage.OVER
@@ -83,30 +78,8 @@ class LoaderLoop:
     def __iter__(self) -> LoaderLoop:
         return self
 
-    def __next__(self) -> Any:
-        frame = sys._getframe(1)
-        if self._body is None and (self._shares or self._variables.names or self._carried.variables):
-            self._body = body = self._act(Body.of, self, frame)
-            self._act(frame_variables.check, body.frame, (*self._variables.names, *self._carried.variables))
-            self._kept.begin_loop(body.frame)
-            self._carried.begin_loop(self._body.variables)
-        elif self._body is not None and self._carried.variables:
-            self._act(self._carried.begin_iteration, self._body.variables)
-        if self._body is not None:
-            self._kept.read_in_loop(self._body.frame)
-        try:
-            data = self._act(self._next)
-        except StopIteration:
-            if self._body is not None:  # a resumed job may continue after the loop
-                frame_variables.assign(self._body.frame, self._variables.take_arrived())
-            raise
-        if self._body is not None:
-            is_named = self._variables.names or self._carried.variables
-            self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
-        if not self._given:
-            self._context.partial_values.check_loop("run.loader()")
-        self._count(frame)
-        return data
+    @abstractmethod
+    def __next__(self) -> Any: ...
 
     def _act[T](self, act: Callable[..., T], *arguments: Any) -> T:
         """Return `act(*arguments)`. If that raises, end the current iteration of the training loop.
@@ -139,8 +112,6 @@ class LoaderLoop:
         self._iteration.watch(None)
         if self._stage is IterationStage.PASS and is_breaking(sys._getframe().f_back):
             self._iteration.passes.abandon()
-        elif self._stage is IterationStage.OUTER and self._body is not None and is_breaking(sys._getframe().f_back):
-            self._kept.read_in_loop(self._body.frame)
         elif self._stage is IterationStage.LATE and is_breaking(sys._getframe().f_back):
             self._context.guard.wrong(
                 f"the script has skipped batch {self._steps.cursor.batch} and then left the loop before its update, "
@@ -175,12 +146,16 @@ class LoaderLoop:
             self._steps.gradients.add(left)  # the step may have exchanged the sums of earlier ones
         self._stage = IterationStage.OVER
         batch = next(self._batches)
-        self._iteration = iteration = Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
+        self._iteration = iteration = Iteration(batch, self._passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
         if self.saves_early_failures:
             code, lines = (None, range(0)) if self._body is None else (self._body.frame.f_code, self._body.lines)
             self._steps.data_position.begin_early_pass(partial(_has_raised, code, lines))
         return iteration.begin()
+
+    def _passes_of(self, batch: Batch) -> Passes:
+        """Return the passes of the step on `batch`, whose iteration is about to begin."""
+        return self._batch_loop.passes_of(batch)
 
     @property
     def _had_backward(self) -> bool:
@@ -206,19 +181,17 @@ class LoaderLoop:
         this method. The nested call computes that shard's gradients, and raises `Done` to skip the rest of the body.
         """
         iteration = self._iteration
+        if self._stage is IterationStage.AGAIN:
+            self._stage = IterationStage.OUTER  # an autograd function may call it, too
+            run()
+            self._context.current_pass.log_loss(loss)
+            self._computed = self._steps.gradients.take()  # before a `finally` of the script's clears them
+            raise Done
         if iteration is None or self._stage in (IterationStage.OVER, IterationStage.OUTER):
             run()  # if it reaches a prepared parameter, `GradientCollection` raises an error that explains why
         elif self._stage is IterationStage.LATE:
             iteration.put_back()
             self._end(iteration)
-        elif self._stage is IterationStage.AGAIN:
-            self._stage = IterationStage.OUTER  # an autograd function may call it, too
-            run()
-            self._context.current_pass.log_loss(loss)
-            if self._carried.variables:
-                self._carried.take_variables(replay_variables(sys._getframe(1)))
-            self._computed = self._steps.gradients.take()  # before a `finally` of the script's clears them
-            raise Done
         else:
 
             def compute() -> None:
@@ -258,41 +231,13 @@ class LoaderLoop:
                 f"optimizer.step() without a closure, {OTHER_LOOP}"
             )
 
+    @abstractmethod
     def _compute(self, iteration: Iteration, run: Callable[[], None]) -> None:
         """Compute the gradients of this worker's shards, and average them with those of the other workers.
 
         The script has already run the forward pass for one shard, and the callback `run` performs its backward pass.
         For every other shard, the body of the script's training loop is run again.
         """
-        passes = iteration.passes
-        self._batch_loop.enter(iteration.batch)
-        is_own = iteration.shard is not None and iteration.shard == passes.expected
-        if not is_own:
-            iteration.watch(None)
-            passes.drop()
-        for shard in passes.run_step():
-            if is_own and shard == iteration.shard:
-                passes.count(iteration.began)
-                run()
-                iteration.watch(None)
-                if self._carried.variables and self._body is not None:
-                    self._carried.take_variables(self._body.variables)
-            else:
-                iteration.watch(None)
-                self._replay_pass(passes, shard)
-            passes.end()
-            is_own = False  # any later pass finds the script's forward pass used up or overwritten
-        iteration.watch(None)
-        self._end(iteration)
-
-    def _replay_pass(self, passes: Passes, shard: Shard) -> None:
-        """Run the loop body on `shard` up to its backward pass, and leave the gradients in `.grad`."""
-        assert self._body is not None
-        data = passes.begin(shard)
-        self._stage = IterationStage.AGAIN
-        with suppress(Done), passes.watched(data):
-            self._body.run(data, self._carried.give_variables())
-        self._put_replayed_gradients()
 
     def _put_replayed_gradients(self) -> None:
         """Put the gradients of an additional shard into `.grad`, if there are any.
@@ -305,8 +250,6 @@ class LoaderLoop:
 
     def _end(self, iteration: Iteration) -> None:
         """Finish the step's passes, before the script's call of ``loss.backward()`` returns."""
-        if self._carried.variables and self._body is not None:
-            self._carried.leave_variables(self._body.variables)
         self._batch_loop.leave(iteration.passes)
         self._stage = IterationStage.OUTER
 

@@ -6,8 +6,11 @@ These modules implement the loops:
 `epoch_loop.py`            the loop over ``run.epochs``, and the end of training
 `batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
 `loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
+`own_loop.py`              its passes and replays in a script that uses no framework
 `micro_batch_loop.py`      the loop over ``run.steps``, also built on the loop over batches
 `passes.py`                the passes of one step
+`whole_batch.py`           the trials, weights and merged values that give the batch's results
+`script_tracking.py`       the search for the script's state
 `sliced_passes.py`         the merging of a pass's results among the processes of one worker
 `current_pass.py`          the pass that the script is in, and what it has logged there
 `main_code.py`             the code that only the main worker runs, which must not be skipped
@@ -19,10 +22,11 @@ Misuse of the loops raises a LoopError that explains what to do.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import PurePath
+from types import FrameType
 from typing import Any
 
 import torch
@@ -34,8 +38,6 @@ from orch_runtime.local import known_secrets, local_ranks
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
-from orch_runtime.worker.diagnostics.unprepared_optimizers import LOST_STATE, UnpreparedOptimizers
-from orch_runtime.worker.diagnostics.unprepared_schedulers import LOST_POSITION, UnpreparedSchedulers
 from orch_runtime.worker.failures.script_errors import ScriptPosition
 from orch_runtime.worker.internals import optimizer_steps, seed_calls
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
@@ -44,18 +46,20 @@ from orch_runtime.worker.loops.device_numbers import queued
 from orch_runtime.worker.loops.double_resume import DoubleResume
 from orch_runtime.worker.loops.epoch_loop import Epochs
 from orch_runtime.worker.loops.evaluation_loop import Evaluation
-from orch_runtime.worker.loops.kept_variables import KeptVariables
-from orch_runtime.worker.loops.loader_loop import LoaderLoop
+from orch_runtime.worker.loops.inner_loops import InnerLoops
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.loop_trials import LoopTrials
 from orch_runtime.worker.loops.main_code import MainCode
 from orch_runtime.worker.loops.micro_batch_loop import Steps
-from orch_runtime.worker.loops.partial_values import PartialValues
+from orch_runtime.worker.loops.own_loop import OwnLoop
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.loops.progress_reporter import Reporter
+from orch_runtime.worker.loops.script_tracking import ScriptTracking
 from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
 from orch_runtime.worker.loops.unsaved_steps import UnsavedSteps
+from orch_runtime.worker.loops.whole_batch import WholeBatch
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
@@ -63,11 +67,11 @@ from orch_runtime.worker.resume.initial_weights import InitialWeights
 from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
-from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.step_profiler import StepProfiler
 from orch_runtime.worker.step.stopwatch import Stopwatch
+from orch_runtime.worker.variables.running_totals import is_passing_total
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
@@ -107,13 +111,12 @@ class LoopSetup:
         self._warned_of_placeholder = False
         self.guard = LoopGuard()
         self.position = LoopPosition(steps)
-        self.variables = LoopVariables()
         self.check = self.guard.check
         self.wrong = self.guard.wrong
         mesh = LocalMesh(local_ranks.current(), across_hosts=setting.insecure)
-        partial_values = PartialValues(steps, mesh)
-        partial_values.is_wanted = setting.spec.diagnostics
-        self._pass = CurrentPass(steps, prepared, reporter, partial_values.end_pass)
+        self._pass = CurrentPass(steps, prepared, reporter)
+        trials = LoopTrials(steps, prepared, self._pass, mesh, seed.generator)
+        whole_batch = WholeBatch(trials, self.guard, device, f"{setting.started_at} {setting.generation}")
         sliced = SlicedPasses(mesh, prepared, self._pass, self.guard, lambda: steps.ordered_calls)
         self.context = PassContext(
             setting.spec,
@@ -125,10 +128,11 @@ class LoopSetup:
             self.guard,
             self.position,
             self._pass,
-            partial_values,
+            whole_batch,
+            InnerLoops(whole_batch),
             PortMistakes(result_warnings.warn),
             DoubleResume(steps, outputs.attempts),
-            KeptVariables(self.variables),
+            ScriptTracking(prepared, [seed.generator]),
             MainCode(setting, bridge, steps, self.position, outputs),
             Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
             mesh,
@@ -183,44 +187,31 @@ class LoopSetup:
         epochs = count if count is not None else MOST_EPOCHS
         self.position.max_epochs = epochs
         self.position.max_steps = steps
-        return Epochs(self.batch_loop, epochs, begins_at, lambda: self._observe_training(self._step_checks()))
+        return Epochs(self.batch_loop, epochs, begins_at, self._observe_training)
 
     @property
     def _checks_own_loop(self) -> bool:
         """Whether the diagnostics for a script's own training loop are on. A framework's loop needs none of them."""
         return self.position.is_own_loop and self.context.spec.diagnostics
 
-    def _step_checks(self) -> list[optimizer_steps.Listener]:
-        """Return the checks for objects that the script has not prepared, which run before each optimizer's step."""
-        refusals: list[optimizer_steps.Listener] = []
-        if self.steps.blocks is not None:
-            refusals.append(self.steps.blocks.check_prepared)
-        if not self._checks_own_loop:
-            return refusals
-
-        def warn(text: str) -> None:
-            if self.steps.is_first:
-                result_warnings.warn(text)
-
-        def note_loss(why: str) -> None:
-            if self.steps.resumed_at:
-                self.steps.exactness.why = self.steps.exactness.why or why
-
-        prepared = self.context.prepared
-        return [
-            *refusals,
-            UnpreparedOptimizers(prepared, warn, partial(note_loss, LOST_STATE)).before_step,
-            UnpreparedSchedulers(prepared, warn, partial(note_loss, LOST_POSITION)).before_step,
-        ]
+    def begin_own_loop(self, *, is_per_shard: bool) -> None:
+        """Note that the script has its own training loop. `is_per_shard` is its declaration about the loss."""
+        context = self.context
+        self.position.is_own_loop = context.prepared.are_the_scripts = True
+        context.whole_batch.is_own_loop = True
+        context.whole_batch.may_share = not self._is_alone or bool(context.spec.cuts)
+        context.whole_batch.is_per_shard |= is_per_shard
+        context.tracking.is_wanted = not self._is_alone or bool(context.spec.checkpoint or context.spec.resume)
+        context.prepared.keep_internal({"found rules": context.whole_batch.findings})
 
     @contextmanager
-    def _observe_training(self, step_checks: Sequence[optimizer_steps.Listener]) -> Iterator[None]:
-        """End the checks of the script's set-up, and return a context in which `step_checks` are active."""
+    def _observe_training(self) -> Iterator[None]:
+        """End the checks of the script's set-up, and return a context in which those of its training are active."""
         self.initial_weights.stop()
         with ExitStack() as observers:
             observers.callback(seed_calls.given.clear)  # a notebook's next training must not inherit them
-            for check in step_checks:
-                observers.enter_context(optimizer_steps.observed(check))
+            if self.steps.blocks is not None:
+                observers.enter_context(optimizer_steps.observed(self.steps.blocks.check_prepared))
             yield
 
     def make_steps(self, count: int, micro_batches: int) -> Steps:
@@ -295,10 +286,9 @@ class LoopSetup:
             )
         return IndexedLoader(dataset, **options) if loader is None else loader
 
-    def iterations(self, loader: Loader) -> LoaderLoop:
+    def iterations(self, loader: Loader) -> OwnLoop:
         """Return the iterator of a training loop over ``run.loader``."""
-        shares = not self._is_alone or self.steps.cursor.shards > 1 or bool(self.context.spec.cuts)
-        return LoaderLoop(self.batch_loop, loader, shares=shares)
+        return OwnLoop(self.batch_loop, loader)
 
     # ---------------------------------------------------------------- values from the script
 
@@ -354,8 +344,12 @@ class LoopSetup:
             when = "after the end of training" if is_late else "before a first step"
             raise self.wrong(f"{call} {when}, where workers do not wait for each other: call it in run.epochs()")
 
-    def sum(self, value: Any) -> float:
-        """Implement ``run.sum``: return the sum of `value` over all members.
+    def is_merged_total(self, caller: FrameType) -> bool:
+        """Return whether `caller` is passing a running total that may cover the samples of all workers already."""
+        return self.context.whole_batch.findings.has_merged and is_passing_total(caller)
+
+    def sum(self, value: Any, caller: FrameType) -> float:
+        """Implement ``run.sum``: return the sum of `value` over all members. A merged total counts once.
 
         Once training is over, return NaN, because the other workers may no longer take part.
         """
@@ -364,9 +358,11 @@ class LoopSetup:
         self.check_between_steps("run.sum()")
         if not steps.may_exchange:
             return math.nan  # the other workers may have left their loops already
-        number = math.fsum(self.gather_slices("run.sum()", number)) if self.context.sliced is not None else number
+        numbers = self.gather_slices("run.sum()", number) if self.context.sliced is not None else [number]
         if (known := steps.epoch.recall()) is None:
-            known = {SUM: math.fsum(float(text) for text in steps.exchanges.gather(repr(number)))}
+            members = [[*map(float, text.split())] for text in steps.exchanges.gather(" ".join(map(repr, numbers)))]
+            is_merged = all(other == number for member in members for other in member) and self.is_merged_total(caller)
+            known = {SUM: number if is_merged else math.fsum(map(math.fsum, members))}
             steps.epoch.remember(known)
         return float(known.get(SUM, math.nan))
 

@@ -7,7 +7,9 @@ The script must loop over each step exactly once. Otherwise orch could not predi
 to wait for the next epoch, which never comes.
 """
 
+import sys
 from collections.abc import Iterator, Mapping
+from functools import partial
 
 from orch_runtime.worker.data.micro_batch_indices import MicroBatchIndices
 from orch_runtime.worker.data.seeds import micro_batch_seed, seed_all
@@ -65,7 +67,7 @@ class TrainingStep:
         context = self._loop.context
         if self._loop.inner_done:
             raise context.guard.wrong(ONE_LOOP)
-        for indices in self._batch:
+        for indices in self._loop.inner_loop(self._batch, partial(context.inner_loops.open, sys._getframe())):
             report = context.current_pass.report
             logged = LoggedMeans()
             assert report is not None

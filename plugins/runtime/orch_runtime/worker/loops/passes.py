@@ -26,13 +26,14 @@ from orch_runtime.worker.data.seeds import pass_seed, seed_all, slice_seed
 from orch_runtime.worker.diagnostics.port_mistakes import PortMistakes
 from orch_runtime.worker.loops.current_pass import CurrentPass, PassReport
 from orch_runtime.worker.loops.double_resume import DoubleResume
-from orch_runtime.worker.loops.kept_variables import KeptVariables
+from orch_runtime.worker.loops.inner_loops import InnerLoops
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.loops.main_code import MainCode
-from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.progress_reporter import Reporter
+from orch_runtime.worker.loops.script_tracking import ScriptTracking
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
+from orch_runtime.worker.loops.whole_batch import WholeBatch
 from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
@@ -54,10 +55,11 @@ class PassContext:
     guard: LoopGuard
     position: LoopPosition
     current_pass: CurrentPass
-    partial_values: PartialValues
+    whole_batch: WholeBatch
+    inner_loops: InnerLoops
     mistakes: PortMistakes
     double_resume: DoubleResume
-    kept_variables: KeptVariables
+    tracking: ScriptTracking
     main_code: MainCode
     stopwatch: Stopwatch
     mesh: LocalMesh
@@ -234,22 +236,24 @@ class Passes:
         self._steps.contributions.begin_pass(self._watch.enter_backward, self._weight)
 
     def _weight(self) -> Weight:
-        """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
+        """Return the current pass's weight in the mean over the shards, which by default is its number of samples."""
         report = self._report
         assert report is not None
-        if self._loader.adds_passes:
-            return Weight(float(self._shards))
-        weight = report.weight if report.slices_weight is None else report.slices_weight
+        if self._loader.adds_passes or report.is_summed:  # FSDP has averaged over the slices
+            return Weight(float(self._shards * self._context.mesh.slices))
+        weight = report.own_weight if report.slices_weight is None else report.slices_weight
         if weight is None:
             return Weight(self._share(report.shard))
-        return Weight(weight * self._shards / self._bounds[-1], is_explicit=True)
+        return Weight(self._relative(weight), is_explicit=True)
+
+    def _relative(self, samples: float) -> float:
+        return samples * self._shards / self._bounds[-1]
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """Return the context manager in which the script runs the pass, so that diagnostics can observe it."""
         if not self._context.spec.diagnostics:
             return nullcontext()
-        observe = self._context.partial_values.watch_loss(self.step, data, self._report)
-        return self._steps.exactness.watch(self.step, data, observe)
+        return self._steps.exactness.watch(self.step, data)
 
     def end(self) -> None:
         """End the current pass, and submit its gradients and logged values for averaging with the other shards.
@@ -264,9 +268,13 @@ class Passes:
         shard = task.shard
         self._context.guard.check()
         gradients = steps.gradients.end_pass()
+        self._send_values(task)
         if self._context.sliced is not None:
             self._context.sliced.merge(report, gradients)
-        weight = self._weight() if report.weight is not None or self._loader.adds_passes else None
+        weight = self._weight()
+        if report.logged_weights and weight.factor:
+            weights = report.logged_weights.items()
+            report.coverage = {name: self._relative(samples) / weight.factor for name, samples in weights}
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
@@ -274,3 +282,6 @@ class Passes:
         self.samples_read += len(task.samples)
         self._context.current_pass.end()
         self._watch.enter(SYNC)
+
+    def _send_values(self, task: ShardSamples) -> None:
+        """Send the script's values of the pass over `task` to all workers. Only a subclass has any."""

@@ -72,6 +72,8 @@ class SliceReport(NamedTuple):
     is_weighed: bool  # the weight is from ``run.weigh``
     has_gradient: bytes  # for each parameter
     buffers: Sequence[int]  # checksums
+    has_own_weight: bool  # the weight is not the number of samples
+    logged_weights: Mapping[str, float]
 
 
 class SlicedPasses:
@@ -163,12 +165,13 @@ class SlicedPasses:
             run(losses)
             return
         weight = report.backward_weight = self._weight(report)
-        local = weight, report.weight is not None, self._ordered_calls() is not None
+        local = weight, report.own_weight is not None, self._ordered_calls() is not None
         weights, weighed, ordered = zip(*self._ranks.gather("loss.backward()", local), strict=True)
         weights = weights[:: self._mesh.tp]
         self._orders_calls = any(ordered)
         report.slices_weight = math.fsum(weights) if any(weighed) else None
-        self._factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
+        is_uneven = len({*weights}) > 1 and not report.is_summed
+        self._factor = weight * len(weights) / math.fsum(weights) if is_uneven else float(weight > 0)
         try:
             run(losses)
         finally:
@@ -200,11 +203,12 @@ class SlicedPasses:
             gradients[:] = torch._foreach_mul(gradients, self._factor)  # two of them may share memory
 
     def _weight(self, report: PassReport) -> float:
-        """Return the weight of this process's samples in the mean gradient: their number, or the ``run.weigh`` value.
+        """Return the weight of this process's samples in the mean gradient: their number, unless it has another one.
 
         Raises LoopError if the weight has changed since ``backward()``.
         """
-        weight = report.counted if report.weight is None or not report.counted else report.weight
+        own = report.own_weight
+        weight = report.counted if own is None or not report.counted else own
         if self._mesh.slices > 1 and report.backward_weight not in (None, weight):
             raise self._guard.wrong(WEIGHED_LATE)
         return weight
@@ -224,7 +228,9 @@ class SlicedPasses:
         buffers = [] if gradients is None else digests_of(self._prepared.buffer_tensors())
         is_weighed = report.weight is not None
         local = SliceReport(
-            report.read_logged(), self._weight(report), report.counted, is_weighed, has_gradient, buffers
+            *(report.read_logged(), self._weight(report), report.counted, is_weighed, has_gradient, buffers),
+            has_own_weight=report.own_weight is not None,
+            logged_weights=report.logged_weights,
         )
         everyone = self._ranks.gather("the end of a pass", local)
         if gradients is not None:
@@ -235,16 +241,21 @@ class SlicedPasses:
         self._check_weights([part for part in slices if part.samples])
         total = math.fsum(part.weight for part in slices)
         for part in slices:
-            if part.weight:
-                totals.log(part.logged, part.weight)
+            for name, value in part.logged.items() if part.weight else ():
+                totals.log({name: value}, part.logged_weights.get(name, part.weight))
         report.logged = dict(totals.means if total else slices[0].logged)
-        report.weight = report.slices_weight = total if any(part.is_weighed for part in slices) else None
+        own_names = {name for part in slices for name in part.logged_weights}
+        report.logged_weights = {name: weight for name, (_, weight) in totals.rows.items() if name in own_names}
+        report.divisor = None
+        report.weight = report.slices_weight = total if any(part.has_own_weight for part in slices) else None
         return totals if total else LoggedMeans(dict.fromkeys(report.logged, (0.0, 0.0)))
 
     def _check_weights(self, slices: Sequence[SliceReport]) -> None:
         if len({part.is_weighed for part in slices}) > 1:
             raise self._guard.wrong(WEIGHED_BY_SOME)
-        is_constant = all(part.weight == 1 for part in slices) and len({part.samples for part in slices}) > 1
+        is_constant = (
+            all(part.is_weighed and part.weight == 1 for part in slices) and len({part.samples for part in slices}) > 1
+        )
         if is_constant and not (self._has_warned or self._ranks.rank):
             self._has_warned = True
             result_warnings.warn(WEIGHED_EQUALLY)

@@ -161,11 +161,15 @@ class TrainingLoader:
         loops = self._loops
         began_in_epochs = loops.position.in_epochs
 
-        def refuse(_: torch.optim.Optimizer) -> None:
-            if loops.position.in_epochs == began_in_epochs:  # the script may have kept this iterator after one batch
+        parameters = [parameter for model in loops.context.prepared.models for parameter in model.parameters()]
+        prepared = {*map(id, (*parameters, *loops.context.prepared.loose))}
+
+        def refuse(optimizer: torch.optim.Optimizer) -> None:
+            # The script may have kept this iterator after one batch, even beyond this training.
+            trained = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+            if loops.position.in_epochs == began_in_epochs and (trained & prepared or not prepared):
                 raise loops.wrong(problem)
 
-        parameters = [parameter for model in loops.context.prepared.models for parameter in model.parameters()]
         with optimizer_steps.observed(refuse):
             for batch in self._whole_batches():
                 versions = [parameter._version for parameter in parameters]

@@ -16,7 +16,7 @@ from orch_runtime.worker.step.step_driver import StepDriver
 WARNING = (
     "this job can resume, and replace a worker, only at the start of an epoch, so a stop loses the steps since then. "
     "Its epochs are irregular: for example, the script changes its loader or data set, skips batches, leaves a loop "
-    "early, or has a sampler without set_epoch(). See docs/reference/training-api.md#data-and-epochs"
+    "early, or has a sampler without set_epoch(). See docs/reference/data-and-epochs.md#irregular-epochs"
 )
 
 

@@ -15,6 +15,7 @@ from orch_core.contracts.ids import GlobalStep, Shard
 from orch_runtime.protocol.worker.stepper_tasks import Pass
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.loops.merged_passes import MergedPasses
 from orch_runtime.worker.loops.passes import PassContext, Passes
 from orch_runtime.worker.step.stopwatch import LOSS
 
@@ -129,5 +130,9 @@ class RehearsedPasses(Passes):
         if self._is_rehearsing and (report := self._report) is not None:
             samples = self.batch.samples(report.shard)
             loss = report.read_logged().get(LOSS)
-            self._observer.pass_ends(report.shard, samples, loss, counts=report.weight != 0)
+            self._observer.pass_ends(report.shard, samples, loss, counts=report.own_weight != 0)
         super().end()
+
+
+class RehearsedMergedPasses(RehearsedPasses, MergedPasses):
+    """The same for a script's own loop, whose values are merged."""

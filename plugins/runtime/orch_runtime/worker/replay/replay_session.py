@@ -21,11 +21,12 @@ from orch_runtime.checkpoints import manifests
 from orch_runtime.protocol.checkpoint.part_writers import alone
 from orch_runtime.worker.checkpoint import storage_format
 from orch_runtime.worker.devices import accelerator
-from orch_runtime.worker.loops.batch_loop import Batch
+from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
+from orch_runtime.worker.loops.loop_site import LoopSite
 from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.main import activate_integrations
 from orch_runtime.worker.process.settings import WorkerSettings
-from orch_runtime.worker.replay.rehearsed_passes import OpenBatch, PassObserver, RehearsedPasses
+from orch_runtime.worker.replay.rehearsed_passes import OpenBatch, PassObserver, RehearsedMergedPasses, RehearsedPasses
 from orch_runtime.worker.replay.state_tensors import block_tensors, named_tensors
 from orch_runtime.worker.script_api.run import attach
 from orch_runtime.worker.script_api.session import Session
@@ -91,6 +92,11 @@ class ReplaySession(Session):
         loops.batch_loop.passes_of = self._passes_of
         loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
 
+    def follow_earlier_release(self) -> None:
+        """Train as the releases before 0.2.0 did, which ignored the script's seeds and averaged any loss's shards."""
+        self.seed.ignore_script()
+        self.loops.context.whole_batch.is_per_shard = True
+
     def begin(self, *, seeds: bool = True, seed: int | None = None) -> None:
         if hasattr(self._observer, "select_device"):  # the plugin of release 0.1.1 lacks it
             self._observer.select_device()
@@ -144,14 +150,16 @@ class ReplaySession(Session):
         assert self._start is not None
         return _OneCheckpoint(plugins.installed().make_checkpoint_store(self._start[0]), self._start[1])
 
-    def _passes_of(self, batch: Batch) -> Passes:
+    def _passes_of(self, batch: Batch, site: LoopSite | None = None) -> Passes:
         context = self.loops.context
         position = self.loops.position
         assert position.loader is not None
         opened = OpenBatch(batch.step, position.loader, position.start, self.steps.cursor.shards)
         if (observer := self._observer.step_begins(opened)) is not None:
-            return RehearsedPasses(context, opened, observer)
-        return Passes(context, position.loader, batch.step, position.start)
+            if site is None:
+                return RehearsedPasses(context, opened, observer)
+            return RehearsedMergedPasses(context, opened, observer).in_loop(site)
+        return BatchLoop.passes_of(self.loops.batch_loop, batch, site)
 
     def _offer_state(self, snapshot: Callable[[], Snapshot] | None) -> None:
         self._observer.may_save(self.steps.global_step, None if snapshot is None else partial(self._write, snapshot))

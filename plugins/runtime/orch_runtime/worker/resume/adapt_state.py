@@ -33,6 +33,7 @@ from orch_runtime.worker.checkpoint.storage_format import Stored, described
 from orch_runtime.worker.resume import loaded_options
 from orch_runtime.worker.resume.initial_hyperparameters import changed, describe_change, has_options_in_state, kinds_of
 from orch_runtime.worker.resume.lr_schedules import SCHEDULED, ScheduleState, plain, resume_schedules, schedulers_of
+from orch_runtime.worker.resume.object_settings import with_edits
 from orch_runtime.worker.resume.saved_state import Group, Options, SavedOptimizer, SavedState
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state import paged_optimizers
@@ -410,7 +411,9 @@ def _others(
             initial = loaded_options.baseline(other, initial)
             yield name, _adapted(name, other.state_dict(), before.others[saved_name], initial, messages)
         else:
-            yield name, before.others[saved_name]
+            settings = _settings_of(before, saved_name)
+            saved = before.others[saved_name]
+            yield name, with_edits(name, other.state_dict(), saved, settings, messages) if settings else saved
     for name in sorted(before.others.keys() - {*match.values()}):
         if name.startswith(EXTRA_STATE):
             raise ConfigurationError(f"your model has no {name}; {ADVICE}")
@@ -451,10 +454,18 @@ def _kept(prepared: Prepared, before: SavedState, messages: list[str]) -> Iterat
         if isinstance(current, Tensor) and current.shape != saved.shape:
             raise ConfigurationError(f"{label} has the shape {tuple(current.shape)}, and had {tuple(saved.shape)}")
         initial_keys = None if before.options is None else before.options["kept"].get(name)
+        if settings := _settings_of(before, label):
+            saved = with_edits(label, current, saved, settings, messages)
         yield label, _with_new_keys(obj, current, saved, initial_keys)
     for label in before.others:
         if label.startswith("keep(") and label[5:-1] not in prepared.kept:
             messages.append(f"{label} is left out, because your script does not keep it")
+
+
+def _settings_of(before: SavedState, name: str) -> Mapping[str, str]:
+    """Return the digests of the object's initial settings, which checkpoints of release 0.1 lack."""
+    settings: Mapping[str, str] = (before.options or {}).get("settings", {}).get(name, {})
+    return settings
 
 
 def _missing(prepared: Prepared, name: str) -> list[str]:

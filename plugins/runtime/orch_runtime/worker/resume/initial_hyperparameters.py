@@ -5,7 +5,7 @@ from one that training has changed: see :mod:`orch_runtime.worker.resume.adapt_s
 """
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
@@ -13,6 +13,9 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from orch_runtime.worker.resume.loaded_options import as_before_loading
 from orch_runtime.worker.resume.lr_schedules import counts_steps, plain, schedulers_of, settings_of
+from orch_runtime.worker.resume.object_settings import digests_of
+from orch_runtime.worker.state.capture import value_of
+from orch_runtime.worker.state.carried_values import CarriedValues
 from orch_runtime.worker.state.digests import raw
 from orch_runtime.worker.state.prepared import Prepared
 
@@ -42,7 +45,17 @@ def options_of(prepared: Prepared) -> dict[str, Any]:
         "eval": [name for name, module in prepared.modules if not module.training],
         "buffers": {buffer.name: zlib.crc32(raw(buffer.tensor)) for buffer in prepared.buffers},
         "kept": {name: keys_of(obj) for name, obj in prepared.kept.items()},
+        "settings": {name: digests_of(value_of(obj)) for name, obj in _with_settings(prepared)},
     }
+
+
+def _with_settings(prepared: Prepared) -> Iterator[tuple[str, Any]]:
+    """Yield the script's objects whose settings no other rule covers, with their names in a state."""
+    kept = {f"keep({name})": obj for name, obj in prepared.kept.items()}
+    for name, obj in (prepared.named_others() | kept).items() if prepared.are_the_scripts else ():
+        is_covered = isinstance(obj, LRScheduler | torch.amp.GradScaler | torch.nn.Module | CarriedValues)
+        if not (is_covered or name in prepared.internal):
+            yield name, obj
 
 
 def has_options_in_state(other: Any) -> bool:

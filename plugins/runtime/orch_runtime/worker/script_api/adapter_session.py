@@ -178,13 +178,6 @@ class AdapterSession:
         """
         self._session.loops.context.double_resume.refuse(departure)
 
-    def allow_partial_values(self) -> None:
-        """Turn off the warnings that a loss or total covers only some samples of a batch.
-
-        A framework adapter calls this if it combines such values over the whole batch itself.
-        """
-        self._session.loops.context.partial_values.is_wanted = False
-
     # ---------------------------------------------------------------- the progress of training
 
     @property
@@ -359,7 +352,7 @@ class AdapterLoop(LoaderLoop):
     saves_early_failures = False  # leaving the loop replaces the script's state from the start of the step
 
     def __init__(self, session: AdapterSession, loader: Loader) -> None:
-        super().__init__(session._batch_loop, loader, shares=True)
+        super().__init__(session._batch_loop, loader)
 
     @property
     def is_last(self) -> bool:

@@ -196,7 +196,7 @@ class Run:
         worker.
         """
         self._session.note_is_main_read()
-        return self._session.is_main
+        return self._session.is_main and not self._session.is_in_trial
 
     def mesh(self, tp: int = 1) -> DeviceMesh:
         """Return this worker's processes as a device mesh, over which PyTorch can shard a model.
@@ -224,10 +224,9 @@ class Run:
         return mesh
 
     def prepare(self, *objects: Any) -> None:
-        """Register the objects that joining workers receive and checkpoints contain. Call this before the loops.
+        """Register the models that the workers train together, and their optimizers. Call this before the loops.
 
-        The objects are not wrapped: keep using them directly. orch warns about an optimizer or a learning rate
-        scheduler that you have left out.
+        The objects are not wrapped: keep using them directly. orch finds the rest of the script's state itself.
 
         Args:
             *objects: Models, bare parameters, optimizers, schedulers, a GradScaler, or anything else with `state_dict`
@@ -240,14 +239,14 @@ class Run:
         self._session.prepare(*objects)
 
     def keep(self, *variables: str, **objects: Any) -> None:
-        """Register the script's own state, so that joining workers receive it and checkpoints contain it.
+        """Register state by name, so that checkpoints still fit after you have renamed or moved its variable.
 
-        Call this before the loops. The state is saved and restored as a whole between two steps, without pickle::
+        Scripts rarely need this, because orch finds what training changes. Call it before the loops::
 
-            run.keep("steps", history=history)
+            run.keep(history=history)
 
         Args:
-            *variables: Names of variables, such as counters, in the function that loops over :meth:`loader`.
+            *variables: Names of variables that a checkpoint of an earlier release holds under these names.
             **objects: Dicts, lists, tensors or objects with attributes, each under a name of your choice. Change them
                 only after a step's backward passes or between epochs.
 
@@ -280,7 +279,13 @@ class Run:
         return self._session.carry(variables, values)
 
     def epochs(
-        self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
+        self,
+        count: int | None = None,
+        *,
+        steps: int | None = None,
+        start: int = 0,
+        samples_read: int = 0,
+        loss_per_shard: bool = False,
     ) -> Epochs:
         """Return the epoch numbers for the script's outer loop, starting at the job's current epoch.
 
@@ -292,6 +297,8 @@ class Run:
             start: The epoch at which a new job begins, for continuing training that was done without orch. A resumed
                 job takes its position from the checkpoint instead.
             samples_read: How many samples of the epoch `start` a new job skips.
+            loss_per_shard: Whether the loss is meant to see only one shard, as under DistributedDataParallel. orch
+                then averages the shards' gradients, and does not compare them with that of the whole batch.
 
         Returns:
             An iterable of epoch numbers, to be looped over once.
@@ -302,7 +309,7 @@ class Run:
             LoopError: The method has been called before.
         """
         epochs = self._session.loops.make_epochs(count, steps, start, samples_read)
-        self._session.check_own_loop()
+        self._session.check_own_loop(is_per_shard=bool(loss_per_shard))
         return epochs
 
     def steps(self, count: int, *, micro_batches: int) -> Steps:
@@ -525,7 +532,7 @@ class Run:
     def log(self, mapping: Mapping[str, Any] | None = None, /, *others: Any, **values: Any) -> None:
         """Record named numbers, such as ``run.log(loss=loss)`` or ``run.log({"val/loss": loss})``.
 
-        In a pass, each value is averaged over the shards that log it, and appears in :attr:`means`. If a pass logs a
+        In a pass, the shards' values are merged into the batch's, which appears in :attr:`means`. If a pass logs a
         name twice, the last value counts. Anywhere else, including after training, orch records one worker's value, and
         warns if the workers' values differ.
 
@@ -551,10 +558,10 @@ class Run:
     def sum(self, value: Any) -> float:
         """Return the sum of one number over all workers. The result is equal on all of them.
 
-        Call this on all workers, either after a step's backward passes or between the loops over batches. A total that
-        a worker keeps in its own variable is lost if that worker dies, so use :meth:`log` for metrics that must be
-        exact. With ``--procs-per-worker``, a worker contributes one number for each position along the "dp" dimension
-        of :meth:`mesh`.
+        Call this on all workers, either after a step's backward passes or between the loops over batches. A running
+        total over samples needs no sum, and counts once, because it covers the whole batches on every worker. With
+        ``--procs-per-worker``, a worker contributes one number for each position along the "dp" dimension of
+        :meth:`mesh`.
 
         Args:
             value: This worker's number.
@@ -566,7 +573,7 @@ class Run:
             LoopError: The method is called in a pass, before the first step, or outside of the loop over
                 :meth:`epochs`.
         """
-        return self._session.loops.sum(value)
+        return self._session.loops.sum(value, sys._getframe(1))
 
     def gather(self, value: Any) -> list[Any]:
         """Collect one value from each worker and return all of them to every worker.
@@ -587,7 +594,7 @@ class Run:
             LoopError: The method is called in a pass, before the first step, or outside of the loop over
                 :meth:`epochs`.
         """
-        return self._session.gathering.gather(value)
+        return self._session.gathering.gather(value, sys._getframe(1))
 
     def map[Item, T](self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         """Compute ``[act(item) for item in items]``, dividing the calls among the workers.
@@ -634,9 +641,9 @@ class Run:
     def weigh(self, count: Any) -> None:
         """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
 
-        With ``--procs-per-worker``, a worker's processes split each shard among them. Each process must then call this
-        before ``loss.backward()``, with the weight of its own part. A constant `count` then weighs all parts equally,
-        rather than all shards.
+        Scripts rarely need this, because orch finds the weights itself. It checks the script's weights too, unless they
+        are constant. With ``--procs-per-worker``, each process must call this before ``loss.backward()``, with the
+        weight of its own part. A constant `count` then weighs all parts equally, rather than all shards.
 
         Args:
             count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss

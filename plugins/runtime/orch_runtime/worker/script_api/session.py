@@ -47,6 +47,7 @@ from orch_runtime.worker.internals import seed_calls, version_checks
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
 from orch_runtime.worker.loops.progress_reporter import Reporter
+from orch_runtime.worker.loops.script_tracking import check_names
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
 from orch_runtime.worker.process import result_warnings
@@ -58,7 +59,6 @@ from orch_runtime.worker.script_api import last_logs
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.carried_values import Carried, CarriedValues, Values
 from orch_runtime.worker.state.deferred_state import StateGone
-from orch_runtime.worker.state.loop_variables import check_names
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.sparse_parameters import sparse_options
 from orch_runtime.worker.step import sync_plugins
@@ -162,7 +162,7 @@ class Session:
         )
         self.mesh = loops.context.mesh
         self.generator = loops.context.generator
-        self.variables = loops.variables
+        loops.context.tracking.prepare = self._prepare
         self.gathering = Gathering(loops, self.outputs, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
@@ -233,7 +233,7 @@ class Session:
         if seed is not None:
             self.seed.declare(seed)
 
-    def check_own_loop(self) -> None:
+    def check_own_loop(self, *, is_per_shard: bool = False) -> None:
         """Check the job's settings for a script that has its own training loop instead of using a framework.
 
         Raises ConfigurationError if ``--per-worker-batches`` is set, which is only for frameworks. This also fixes the
@@ -244,7 +244,7 @@ class Session:
                 "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
                 "run.loader() or run.batches() the global batch size"
             )
-        self.loops.position.is_own_loop = True
+        self.loops.begin_own_loop(is_per_shard=is_per_shard)
         if not self.uses_own_api:
             return
         self.loops.initial_weights.end_setup()
@@ -349,6 +349,11 @@ class Session:
     def is_main(self) -> bool:
         return self.setting.place == 0 and self.setting.local_rank == 0
 
+    @property
+    def is_in_trial(self) -> bool:
+        """Whether the script is running an extra pass, which must have no effects outside of this process."""
+        return self.loops.context.current_pass.is_in_trial
+
     def note_is_main_read(self) -> None:
         """Report that the script may need the main worker, because the caller's caller has read ``run.is_main``.
 
@@ -361,19 +366,20 @@ class Session:
     def prepare(self, *objects: Any) -> None:
         self._check_before_loops("run.prepare()")
         for obj in objects:
-            self.prepared.add(obj)
-            if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
-                # create its tensors, which a step without shards also needs
-                obj.scale(torch.zeros((), device=self.device))
+            self._prepare(obj)
         self.loops.initial_weights.note_prepared()
+
+    def _prepare(self, obj: Any) -> None:
+        self.prepared.add(obj)
+        if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
+            obj.scale(torch.zeros((), device=self.device))  # creates its tensors, which a step without shards needs too
 
     def keep(self, variables: Sequence[str], objects: Mapping[str, Any]) -> None:
         self._check_before_loops("run.keep()")
         for name, obj in objects.items():
             self.prepared.keep(name, obj)
-        if variables:
-            self.variables.names = check_names("keep", (*self.variables.names, *variables))
-            self.prepared.add(self.variables)
+        tracking = self.loops.context.tracking
+        tracking.kept_names = check_names("keep", (*tracking.kept_names, *variables))
 
     def carry(self, variables: Sequence[str], values: Values) -> Carried:
         self._check_before_loops("run.carry()")
@@ -391,11 +397,11 @@ class Session:
 
     def stop(self) -> None:
         self.loops.check()
-        self.steps.ending.stop_wanted = True
+        self.steps.ending.stop_wanted |= not self.is_in_trial
 
     def save(self, path: Any, obj: Any) -> None:
         self.loops.check()
-        if self.steps.repeats:
+        if self.steps.repeats or self.is_in_trial:
             return
         step = self.step if self.reporter.has_announced or self.steps.applied is not None else -1
         self.outputs.restore_folder(path)

@@ -30,12 +30,12 @@ from orch_runtime.worker.state import paged_optimizers
 from orch_runtime.worker.state.digests import digests_of, raw
 from orch_runtime.worker.state.frozen import Frozen
 from orch_runtime.worker.state.leftover_gradients import unwatched
-from orch_runtime.worker.state.loop_variables import LoopVariables, without_epoch_start
 from orch_runtime.worker.state.packing import Packer, copied, sharded_in, shifted, tensors_in, unpack
 from orch_runtime.worker.state.prepared import Prepared, state_dicts
 from orch_runtime.worker.state.scaler_copies import scaler_copies
 
 VERSION = 1
+FOUND = "keep(found "  # begins the names of what orch finds in a script's own loop
 ALWAYS_HASHED_BYTES = 64 << 20  # a smaller model has its `weights_sha256` however busy the machine is
 OPTIONS = "an optimizer's options, such as a learning rate"  # the entry for whatever has no digest of its own
 
@@ -65,9 +65,12 @@ class Captured:
         """
         may_differ = self.header.get("mine", ())  # older checkpoints have none
         others = {name: value for name, value in sorted(self.header["others"].items()) if name not in may_differ}
-        if LoopVariables.name in others:
-            others[LoopVariables.name] = without_epoch_start(others[LoopVariables.name])
-        return _without_positions(others) if may_differ else others
+        return _without_positions(others) if self._declared_own else others
+
+    @property
+    def _declared_own(self) -> list[str]:
+        """The objects that may differ between members, without the found ones, which not every job needs."""
+        return [name for name in self.header.get("mine", ()) if not name.startswith(FOUND)]
 
     @property
     def shared_indices(self) -> list[int]:
@@ -90,7 +93,8 @@ class Captured:
 
         Eval mode is excluded: a member that evaluates alone may leave its model in eval mode until the next epoch.
         """
-        return {name: value for name, value in self.header.items() if name != "eval"} | {"others": self._others}
+        compared = {name: value for name, value in self.header.items() if name != "eval"} | {"others": self._others}
+        return compared | {"mine": self._declared_own} if "mine" in compared else compared
 
     def digests(self) -> list[int]:
         """Return a list of checksums with which the members compare their training states.
@@ -186,6 +190,7 @@ def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> F
     others = ((name, obj, obj.state_dict) for name, obj in prepared.named_others().items())
     kept = ((f"keep({name})", obj, partial(value_of, obj)) for name, obj in sorted(prepared.kept.items()))
     wanted = [(n, read) for n, obj, read in chain(others, kept) if _is_read_late(obj) == late and n not in known]
+    wanted.sort(key=lambda item: item[0].startswith(FOUND))  # so that the other tensors' positions are the same
     values = ((name, read()) for name, read in wanted)
     if late:
         return Frozen.of(values, prepared.sharded_like)

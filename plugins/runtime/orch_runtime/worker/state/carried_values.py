@@ -7,6 +7,7 @@ or recomputes it, starts from the same values.
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -170,17 +171,24 @@ class CarriedValues:
         self._began_with = None
         self._present = {}
 
+    @contextmanager
+    def from_the_start(self) -> Iterator[None]:
+        """Return a context for a pass that begins with the initial values and leaves nothing, even within a pass."""
+        outer = self._began_with, self._present
+        self.begin({})
+        try:
+            yield
+        finally:
+            self._began_with, self._present = outer
+
     def sent(self, shard: Shard) -> Tensor:
         """Return the ``run.carry`` values that this step's pass over `shard` has produced, as a byte tensor.
 
-        The tensor is empty if the pass has produced none. Otherwise it contains the length of a JSON text, that text,
-        and any tensors in safetensors format. This layout is faster to process than the one that :func:`encode` uses.
+        The tensor is empty if the pass has produced none.
         """
         if not (result := self._results.get(shard)):
             return torch.empty(0, dtype=torch.uint8, device="cpu")
-        plain, tensors = _packed(result)
-        plain += b" " * (-len(plain) % _LENGTH_BYTES)  # unaligned tensors would need another copy
-        return _joined([len(plain).to_bytes(_LENGTH_BYTES), plain, *(tensorfile.pieces(tensors) if tensors else ())])
+        return _joined(pieces_of(result))
 
     def apply(self, sent: Sequence[Tensor] | None) -> None:
         """Make the ``run.carry`` values from a finished step the starting values of each shard's next pass.
@@ -215,10 +223,7 @@ class CarriedValues:
     # ---------------------------------------------------------------- copies
 
     def _received(self, sent: Tensor) -> Values:
-        data = bytes_of(sent)
-        end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
-        tensors = tensorfile.parse(data[end:]) if end < len(data) else {}
-        return _unpacked(data[_LENGTH_BYTES:end], {key: self._copied_tensor(tensor) for key, tensor in tensors.items()})
+        return from_pieces(bytes_of(sent), self._copied_tensor)
 
     def _all_copied(self, values: Values) -> Values:
         return {name: self._copied(name, value) for name, value in values.items()}
@@ -289,6 +294,26 @@ def _is_same(first: Any, second: Any) -> bool:
     return type(first) is type(second) and isinstance(first, int | float | str) and first == second
 
 
+def pieces_of(values: Values) -> list[bytes | memoryview]:
+    """Serialize named values for the end of a step, faster than :func:`encode` does.
+
+    The pieces are the length of a JSON text, that text, and any tensors in safetensors format.
+    """
+    plain, tensors = _packed(values)
+    plain += b" " * (-len(plain) % _LENGTH_BYTES)  # unaligned tensors would need another copy
+    return [len(plain).to_bytes(_LENGTH_BYTES), plain, *(tensorfile.pieces(tensors) if tensors else ())]
+
+
+def from_pieces(data: memoryview, place: Callable[[Tensor], Tensor], there: torch.device | None = None) -> Values:
+    """Rebuild the values from the joined results of :func:`pieces_of`, and apply `place` to each tensor.
+
+    A tensor that was on an accelerator moves to the device `there`, if that is given.
+    """
+    end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES])
+    tensors = tensorfile.parse(data[end:]) if end < len(data) else {}
+    return _unpacked(data[_LENGTH_BYTES:end], {key: place(tensor) for key, tensor in tensors.items()}, there)
+
+
 def encode(values: Values, call: str = "") -> Tensor:
     """Serialize named values into a byte tensor. Raise ConfigurationError for a value that cannot be serialized.
 
@@ -321,10 +346,10 @@ def _packed(values: Values, call: str = "") -> tuple[bytes, dict[str, Tensor]]:
     return json.dumps(named).encode(), {str(index): tensor.cpu() for index, tensor in enumerate(packer.tensors)}
 
 
-def _unpacked(plain: bytes | memoryview, tensors: Mapping[str, Tensor]) -> Values:
+def _unpacked(plain: bytes | memoryview, tensors: Mapping[str, Tensor], there: torch.device | None = None) -> Values:
     try:
         listed = [tensors[str(index)] for index in range(len(tensors))]
-        return {str(name): unpack(raw, listed) for name, raw in json.loads(bytes(plain))}
+        return {str(name): unpack(raw, listed, there) for name, raw in json.loads(bytes(plain))}
     except (KeyError, TypeError, ValueError) as error:
         raise MalformedMessage(f"carried values cannot be read: {error!r}") from error
 

@@ -21,7 +21,6 @@ from orch_runtime.local.parameter_names import COMPILED, bare, true_names
 from orch_runtime.worker.sharded import fsdp_state, local_shards
 from orch_runtime.worker.state.carried_values import CarriedValues
 from orch_runtime.worker.state.leftover_gradients import LeftoverGradients
-from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.state.quantization_scales import QuantizationScales
 
 PLAIN_KEPT = (dict, list, Tensor, torch.Generator)
@@ -93,6 +92,15 @@ class ExtraState:
         self.module.set_extra_state(value)
 
 
+class EarlierPart:
+    """The base class of a reader for a part of the state that only earlier releases have stored under `name`."""
+
+    name: str
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+
 class Prepared:
     """The models, optimizers and other objects that make up a script's training state.
 
@@ -105,6 +113,7 @@ class Prepared:
         self.others: list[Any] = []  # schedulers, a GradScaler, whatever has state_dict and load_state_dict
         self.kept: dict[str, Any] = {}
         self.internal: set[str] = set()  # names, as in a state, of orch's own objects that a checkpoint may lack
+        self.are_the_scripts = False  # the script has registered the objects, and not a framework's adapter
         self.loose: list[nn.Parameter] = []  # parameters that belong to no model
         self.closed = False
         self.names: list[str] = []
@@ -161,6 +170,12 @@ class Prepared:
                 f"a list that holds it"
             )
         self.kept[name] = obj
+
+    def keep_internal(self, objects: Mapping[str, Any]) -> None:
+        """Register objects of orch's own, which a checkpoint may lack. A script cannot use names with spaces."""
+        for name, obj in objects.items():
+            self.keep(name, obj)
+            self.internal.add(f"keep({name})")
 
     def __iter__(self) -> Iterator[Any]:
         yield from self.models
@@ -365,7 +380,7 @@ class Prepared:
         """
         return {
             other.name
-            if isinstance(other, ExtraState | CarriedValues | LoopVariables | QuantizationScales)
+            if isinstance(other, ExtraState | CarriedValues | EarlierPart | QuantizationScales)
             else f"{type(other).__name__} {index}": other
             for index, other in enumerate(self.others)
         }

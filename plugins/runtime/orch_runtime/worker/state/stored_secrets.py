@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.dataplane.step.barrier import OUTCOMES
 from orch_runtime.local import known_secrets
 from orch_runtime.worker.state import carried_values
 
@@ -53,7 +54,9 @@ def in_snapshot(header: Mapping[str, Any], rewrite: Rewrite) -> dict[str, Any]:
         for results in header["heads"]
     ]
     if (decision := header["decision"]) is not None:
-        decision = {**decision, "parts": [_in_barrier_part(part, rewrite) for part in decision["parts"]]}
+        # The values of the last step's passes may include its batch, and only a member of that step needs them.
+        parts = ({key: value for key, value in part.items() if key != OUTCOMES} for part in decision["parts"])
+        decision = {**decision, "parts": [_in_barrier_part(part, rewrite) for part in parts]}
     return {**header, "state": in_state(header["state"], rewrite), "heads": heads, "decision": decision}
 
 

@@ -8,7 +8,8 @@ inside a pass, and changing parameters inside a pass.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -20,7 +21,7 @@ from orch_runtime.worker.devices.accelerator import Streams
 from orch_runtime.worker.diagnostics.divergence_messages import FORWARD_WRITES, describe_max_norm
 from orch_runtime.worker.internals import zero_grad_patch
 from orch_runtime.worker.sharded import fsdp_state, local_shards
-from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
+from orch_runtime.worker.state.prepared import Prepared
 
 STEPS_BELONG = (
     "call optimizer.step() after the inner loop (`for ... in batch:`), where .grad holds the mean of all shards"
@@ -175,6 +176,23 @@ class GradientCollection:
         """
         self._in_pass = self._watching = False
 
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Return a context with empty gradients, for a pass that belongs to no step. All is as before afterwards."""
+        gradients = [parameter.grad for parameter in self._parameters]
+        flags = self._in_pass, self._watching, self._backward, self._each, self._anything_left, self.stepped
+        self.put([None] * len(gradients))
+        self._in_pass = not self.is_loader_loop  # where a pass ends with `backward()`, the optimizer's step is no part
+        self._watching = self._anything_left = False
+        self._backward = self._each = None
+        try:
+            yield
+        finally:
+            self._streams.join()
+            self._prepared.reshard()
+            self.put(gradients)
+            self._in_pass, self._watching, self._backward, self._each, self._anything_left, self.stepped = flags
+
     def close(self) -> None:
         """Remove the hooks, because hooks on parameters form a cycle that the garbage collector cannot free."""
         self.stop_watching()
@@ -228,11 +246,6 @@ class GradientCollection:
         raise self._remember_error(
             LoopError(f"{kind}.step() in a pass: {name} would have changed within the inner loop; {STEPS_BELONG}{hint}")
         )
-
-    @property
-    def buffers(self) -> Sequence[NamedBuffer]:
-        """The buffers of the models that the script has registered with orch."""
-        return self._prepared.buffers
 
     def before_zero_grad(self) -> None:
         if not self._in_pass or not self._anything_left or self.is_loader_loop:

@@ -15,7 +15,7 @@ from functools import partial
 from orch_core import failpoints, telemetry
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding, planned_resharding
 from orch_core.contracts.errors import ViewBroken
-from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.ids import Shard, ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.gradient_reducer import Lockstep
@@ -58,6 +58,7 @@ class StepWork:
     payload: str = ""  # the string that this worker sends in a gather
     found: list[str] = field(default_factory=list)  # the findings of its stream readers, which are sent to all members
     gathered: Sequence[str] = ()  # the payload or findings of every member
+    outcomes: dict[Shard, bytes] = field(default_factory=dict)  # of its own passes; in the end, those of all shards
     task: Pass | None = None  # the newest pass
     began: float = 0.0  # when that pass began, by time.perf_counter()
     data_checksum: int = 0  # a checksum of part of shard 0's data, if this worker has read that shard
@@ -168,6 +169,7 @@ class StepEnd:
         interrupts = stepper.requests.interrupts(stepper.loop.next_step, wanted=stop)
         digests = self.comparison.digests(plan) if is_step else None
         return BarrierPart(
+            outcomes=dict(work.outcomes),
             is_scored=is_scored,
             missed_save=self._checkpoints.has_missed,
             stop=votes_to_end and not is_survey,  # a script expects a step in each epoch
@@ -367,6 +369,7 @@ class StepEnd:
         state.lineage.apply(results.stamps, step, aligns=aligns)
         evaluated = None
         work.gathered = [part.payload for part in results.parts]
+        work.outcomes = results.outcomes
         values = results.rounds.get(VALUES) if kind is ExchangeKind.UPDATE and isinstance(results, Results) else None
         if isinstance(values, tuple):
             state.owners.take(values)
@@ -500,7 +503,7 @@ class StepEnd:
             result_warnings.warn(
                 f"your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
                 f"get the value that the first shard of the batch gave it, as under DistributedDataParallel; see "
-                f"Buffers in docs/reference/training-api.md"
+                f"Buffers in docs/reference/gradients-and-buffers.md"
             )
         self._warned_of_buffers = True
 

@@ -5,14 +5,22 @@ dropout would otherwise make the two results differ.
 """
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.diagnostics.other_rounding import PRODUCTS
+
+PATCH = Patch(
+    "numpy.random.{beta,binomial,normal,rand,randint,randn,random,standard_normal,uniform}",
+    reason="Gives all samples the same random numbers, only during a trial in a script's own loop.",
+)
 
 _NORMAL = {"normal", "normal_", "randn", "randn_like"}
 _UNIFORM = {"rand", "rand_like"}
@@ -25,11 +33,30 @@ TF32 = 3e-3
 HALF = 3e-2
 
 
+@contextmanager
+def constant_arrays() -> Iterator[None]:
+    """Return a context in which NumPy's global generator fills each array with one number, whatever its size."""
+
+    def constant(draw: Callable[..., Any], seed: int) -> Callable[..., Any]:
+        def draw_one(*arguments: Any, **options: Any) -> Any:
+            np.random.seed(seed)
+            drawn = draw(*arguments, **options)
+            return np.full_like(drawn, drawn.flat[0]) if isinstance(drawn, np.ndarray) and drawn.size else drawn
+
+        return draw_one
+
+    with ExitStack() as patches:
+        for seed, target in enumerate(PATCH.targets):
+            name = target.rpartition(".")[2]
+            patches.enter_context(PATCH.temporarily(np.random, name, constant(getattr(np.random, name), seed)))
+        yield
+
+
 class ConstantRandomness(TorchDispatchMode):
     """A PyTorch dispatch mode that replaces random numbers by constants, for comparing a batch with its parts.
 
-    Unsupported operations, such as `randperm`, stay random. The comparison then fails, which is safe because the batch
-    stays unsplit.
+    Unsupported operations, such as `randperm`, stay random. The comparison then fails, which is safe: an adapter
+    leaves the batch unsplit, and any other script is refused.
 
     :attr:`is_random` tells whether any random operation has run. :attr:`tolerance` is the rounding error to expect,
     given the precision of operations such as matrix multiplications that have run.
@@ -86,6 +113,10 @@ def _constant(name: str, arguments: Mapping[str, Any]) -> Any:
         return arguments.get("mean", 0.0) + 0.5 * arguments.get("std", 1.0)
     if name in _UNIFORM:
         return 0.4
+    if name == "exponential_":
+        return 1 / arguments.get("lambd", 1.0)
+    if name == "multinomial":  # the likeliest category, in every draw
+        return arguments["self"].argmax(-1, keepdim=True)
     if name == "uniform_":
         return 0.6 * arguments.get("from", 0.0) + 0.4 * arguments.get("to", 1.0)
     if name in _INTEGERS:

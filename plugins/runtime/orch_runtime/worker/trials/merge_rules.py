@@ -21,17 +21,19 @@ from orch_runtime.worker.variables.object_changes import is_equal
 SAMPLES = "samples"
 #: The units over which a loss may be averaged. Without padding all are equivalent, and the first one is used.
 COUNTS = ("items", "shifted labels", "labels", SAMPLES, "tokens", "shifted tokens")
-MEANS = tuple(f"mean over {count}" for count in COUNTS)
+MEAN = "mean over "  # a count's name follows
+MEANS = tuple(MEAN + count for count in COUNTS)
 
 ADD = "add changes"
 SUM = "sum"
 LAST = "last"
 CONCATENATE = "concatenate"
+CONCATENATE_COLUMNS = "concatenate along dimension 1"  # as for the outputs and states of an RNN
 PART_RULES = (*MEANS, ADD, SUM, CONCATENATE, "max", "min")  # for the parts of one micro-batch
 SEQUENCE_RULES = (ADD, LAST, "max", "min")  # for micro-batches that a single process computes one after the other
 
 _NUMBERS = (int, float, np.number, np.bool_, np.ndarray, Tensor)
-_MISMATCH = (ArithmeticError, KeyError, RuntimeError, TypeError, ValueError)
+_MISMATCH = (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,15 +129,18 @@ def merge(
     if not known.get(parts.name) and (keys := parts.keys()) is not None:
         items = {key: merge(parts.item(key), known, fallback, doubt) for key in keys}
         return items if isinstance(parts.values[0], dict) else type(parts.values[0])(items.values())
-    candidates = [*_candidates(known.get(parts.name, ()), parts)]
-    if not candidates or not all(
-        is_close(candidate, candidates[0], 1e-3 * magnitude(candidates[0])) for candidate in candidates[1:]
-    ):
+    candidates = [*results_of(known.get(parts.name, ()), parts)]
+    if not candidates or not agree(candidates):
         doubt(parts.name)
-    return candidates[0] if candidates else next(_candidates(fallback, parts), parts.values[0])
+    return candidates[0] if candidates else next(results_of(fallback, parts), parts.values[0])
 
 
-def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
+def agree(results: Sequence[Any]) -> bool:
+    """Return whether the `results` of several rules for one value are the same, apart from rounding."""
+    return all(is_close(result, results[0], 1e-3 * magnitude(results[0])) for result in results[1:])
+
+
+def results_of(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
     """Yield the result of merging the values of a batch's `parts` with each of `rules`, such as sum or mean.
 
     Rules that cannot be applied to these values are skipped. `rules` may contain several means, weighted for example by
@@ -143,10 +148,10 @@ def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
     """
     has_mean = False
     for rule in rules:
-        if not (has_mean and rule in MEANS):
+        if not (has_mean and rule.startswith(MEAN)):
             with suppress(*_MISMATCH):
                 yield _combine(rule, parts)
-                has_mean |= rule in MEANS
+                has_mean |= rule.startswith(MEAN)
 
 
 def _combine(rule: str, parts: Parts) -> Any:
@@ -163,8 +168,10 @@ def _combine(rule: str, parts: Parts) -> Any:
         if isinstance(first, list | tuple):
             return type(first)(item for value in values for item in value)
         return torch.cat([*values]) if isinstance(first, Tensor) else np.concatenate(values)
-    if rule in MEANS:
-        return _mean(values, [counts[rule.removeprefix("mean over ")] for counts in parts.counts])
+    if rule == CONCATENATE_COLUMNS:
+        return torch.cat([*values], dim=1)
+    if rule.startswith(MEAN):
+        return _mean(values, [counts[rule.removeprefix(MEAN)] for counts in parts.counts])
     if not all(isinstance(value, _NUMBERS) and np.shape(value) == np.shape(first) for value in values):
         raise TypeError(rule)
     if rule in ("max", "min"):

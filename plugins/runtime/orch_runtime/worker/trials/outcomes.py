@@ -216,3 +216,16 @@ def _batch_value(start: Snapshot, path: Path, merged: Changes) -> Any:
         return metric.compute()
     finally:
         vars(metric).update(attributes)
+
+
+def with_declared(found: Mapping[str, list[str]], declared: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Choose the rules, such as sum or mean, by which each value is merged across shards.
+
+    Both arguments map a value's name to rules. `found` comes from tests, and `declared` from an adapter or from
+    torchmetrics. The first choice is the declared rules that no test has ruled out. The second choice is the rules
+    found by tests. The last resort is all declared rules.
+    """
+    return dict(found) | {
+        name: [rule for rule in rules if rule in found.get(name, rules)] or found[name] or rules
+        for name, rules in declared.items()
+    }

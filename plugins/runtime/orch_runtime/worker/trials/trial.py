@@ -21,7 +21,7 @@ from torch import Tensor
 from orch_runtime.worker.trials import merge_rules, outcomes
 from orch_runtime.worker.trials.constant_randomness import EXACT
 from orch_runtime.worker.trials.evidence import FIRST_TRIALS, Evidence
-from orch_runtime.worker.trials.merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
+from orch_runtime.worker.trials.merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, SUM, Parts
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.trials.trial_noise import TrialNoise
 from orch_runtime.worker.trials.trial_passes import Selection, TrialRun
@@ -50,8 +50,11 @@ class Trial:
         sizes: The sizes of the step's first one or two micro-batches.
         smallest_part: The fewest samples that a shard would get if the step were divided evenly.
         needs_all_values: Whether to forbid splitting if a pass produces a value that cannot be sent to other workers.
+        needs_rules: Whether to forbid splitting if a pass produces a value that no rule merges.
+        halves: Whether to compare two equal parts instead of unequal ones.
 
     Attributes:
+        part_rules: The rules to try for the values of a micro-batch's parts.
         whole: The sample ranges of the unsplit micro-batches. Their results are the reference for the comparison.
         unrepeatable: The names of values that differ between identical passes, perhaps due to nondeterministic kernels.
             No rule for merging them could be verified, so they are taken from one part of the batch.
@@ -65,14 +68,18 @@ class Trial:
         *,
         smallest_part: int,
         needs_all_values: bool,
+        needs_rules: bool = True,
+        halves: bool = False,
     ) -> None:
+        self.part_rules: Sequence[str] = PART_RULES
+        self._needs_rules = needs_rules
         self._start = start
         self._buffer_names = buffer_names
         self._needs_all_values = needs_all_values
         self.whole: Selection = tuple(enumerate(map(range, sizes)))
         self._singles: list[Selection] = [(piece,) for piece in self.whole] if sizes[1:] else []
         size = sizes[0]  # its parts have unequal sizes where possible, so that a wrong weighting shows
-        edge = min(max(1, min(smallest_part, 2), size // 3), size // 2)
+        edge = size // 2 if halves else min(max(1, min(smallest_part, 2), size // 3), size // 2)
         self._parts: list[Selection] = [((0, range(edge)),), ((0, range(edge, size)),)] if edge else []
         self._shares = [edge / size, (size - edge) / size]
         self._tolerance = EXACT
@@ -157,7 +164,7 @@ class Trial:
         if found.split:
             shares = [*self._shares, *[1.0] * len(singles[1:])]
             found.split = self._counts(found, found.split, reference, [*parts, *singles[1:]], shares)
-        compare = _in_parts(self._start, parts)
+        compare = _in_parts(self._start, parts, self.part_rules)
         found.part_rules, fits = self._rules(found, found.part_rules, compare, singles[0], self.whole[:1])
         found.split = found.split if fits else []
 
@@ -241,6 +248,8 @@ class Trial:
                         self.unrepeatable.add(name)
                         rules[name] = [LAST]
         self._is_in_doubt |= any(_has_lost_rule(known.get(name), remaining) for name, remaining in rules.items())
+        if not self._needs_rules:
+            return rules, True
         obstacles = [
             f"{name} cannot be made out of parts of a batch" for name, remaining in rules.items() if not remaining
         ]
@@ -253,7 +262,7 @@ class Trial:
         return rules, not obstacles
 
 
-def _in_parts(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
+def _in_parts(start: Snapshot, runs: Sequence[TrialRun], rules: Sequence[str]) -> Compare:
     """Return a function that lines up the results of a whole micro-batch with the results of its parts.
 
     `runs` holds the results of the parts. The returned function takes the results of the whole. For each value, it
@@ -264,10 +273,10 @@ def _in_parts(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
     def compare(reference: Sequence[Outcome]) -> Iterator[Comparison]:
         (whole,) = reference
         for values in outcomes.result_parts(parts):
-            yield values, whole.results.get(values.name), PART_RULES
+            yield values, whole.results.get(values.name), rules
         for path, operation, values in outcomes.changed_parts(parts, start):
             if not outcomes.is_derived(start.table, path):
-                yield values, outcomes.value_in(whole, path, operation, start.before(path)), PART_RULES
+                yield values, outcomes.value_in(whole, path, operation, start.before(path)), rules
         yield from _missing(whole, parts)
 
     return compare
@@ -322,8 +331,10 @@ def _has_lost_rule(known: Sequence[str] | None, remaining: Sequence[str]) -> boo
 def _weights(count: str, parts: Sequence[TrialRun]) -> list[float] | None:
     """Return each batch part's share of the quantity `count`, such as "tokens", as the weight of its gradient.
 
-    Return None if that quantity was not counted.
+    Return None if that quantity was not counted. The parts of a summed loss, for which `count` is `SUM`, count fully.
     """
+    if count == SUM:
+        return [1.0] * len(parts)
     counts = [part.outcomes[0].counts.get(count) for part in parts]
     total = sum(filter(None, counts))
     return None if None in counts or not total else [(part_count or 0.0) / total for part_count in counts]

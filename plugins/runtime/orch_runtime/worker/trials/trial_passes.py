@@ -166,14 +166,14 @@ class TrialPasses:
 
     def _run(self, selection: Selection, rounding: int | None, *, intercepts: bool, offloads: bool) -> TrialRun:
         parameters = self._prepared.parameters
-        weights = _sketch(parameters)
+        weights = sketch(parameters)
         rounded = contextlib.nullcontext() if rounding is None else OtherRounding(rounding)
         with sandbox(self._session, intercepts=intercepts, offloads=offloads) as mode:
             pieces = self._pieces(selection)
             with rounded:
                 outcomes = self._run_pieces(pieces)
             gradient, buffers = _results(self._prepared)
-        if not torch.equal(weights.nan_to_num(), _sketch(parameters).nan_to_num()):
+        if not torch.equal(weights.nan_to_num(), sketch(parameters).nan_to_num()):
             raise ConfigurationError(
                 "the script changes parameters while it computes the loss, and orch may have to compute a loss twice: "
                 "change them after the optimizer's step"
@@ -214,17 +214,15 @@ def sandbox(session: TrialHost, *, intercepts: bool = True, offloads: bool = Fal
 def _results(prepared: Prepared) -> tuple[Tensor, list[Tensor]]:
     """Return evenly spaced elements of the current gradient and of each buffer, for comparisons."""
     trained = (parameter for parameter in prepared.parameters if parameter.requires_grad)
-    gradient = _sketch(
-        [param.new_zeros(()).expand_as(param) if param.grad is None else param.grad for param in trained]
-    )
-    return gradient, [_sketch([buffer]) for buffer in prepared.buffer_tensors()]
+    gradient = sketch([param.new_zeros(()).expand_as(param) if param.grad is None else param.grad for param in trained])
+    return gradient, [sketch([buffer]) for buffer in prepared.buffer_tensors()]
 
 
 def _plain(inputs: Any) -> Any:
     return dict(inputs) if isinstance(inputs, Mapping) else inputs
 
 
-def _sketch(tensors: Sequence[Tensor]) -> Tensor:
+def sketch(tensors: Sequence[Tensor]) -> Tensor:
     """Sample evenly spaced elements from each tensor, and return them concatenated on the CPU.
 
     Each tensor contributes fewer than ``2 * SKETCHED`` elements.

@@ -262,7 +262,7 @@ class QuickSnapshot(Snapshot):
         saved = contents.saved
         if contents.is_edited:
             part = _parts_of(now, {contents.path})[contents.path]
-            saved = self._backups_of(part)
+            saved = self._backups_of(part.entries)
         del self.table.entries[contents.path]
         self.table.omitted.discard(contents.path)
         self.table.entries.update(part.entries)

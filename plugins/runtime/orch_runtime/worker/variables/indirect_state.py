@@ -52,6 +52,8 @@ class IndirectState:
         self._state = ScriptState(self._objects)
         self._unset: set[Path] = set()  # the variables that were None when training began
         self._iterators: tuple[Table, Mapping[Path, object]] = Table(), {}
+        self._caches: set[Path] = set()  # the dictionaries of data sets that were empty then, which loading fills
+        self._datasets: set[str] = set()  # the scopes of data sets and samplers
         self._counters: dict[Path, Any] = {}
         self._lost: list[str] = []
 
@@ -82,6 +84,8 @@ class IndirectState:
         self._state.begin()
         entries = self._objects.table().entries
         self._unset = {path for path, entry in entries.items() if entry.value is None}
+        empty = (path for path, entry in entries.items() if isinstance(entry.value, dict) and not entry.value)
+        self._caches = {path for path in empty if path[0] in self._datasets}
         self._counters = {path: entry.value for path, entry in (entries | direct.entries).items() if _is_counter(entry)}
         watched = Table(entries | (direct.entries if names_iterators else {}))
         marks = idle_iterators(watched)
@@ -121,6 +125,7 @@ class IndirectState:
         scopes: dict[str, Any] = {}
         if not issubclass(kind, DataLoader) and (_is_of_project(kind.__module__) or kind.__module__[:6] == "torch."):
             scopes[name] = SamplerSettings(value) if issubclass(kind, Sampler) else vars(value)
+            self._datasets.add(name)
         inner = {f"{name}.{part}": vars(value).get(part) for part in INNER}
         if isinstance(datasets := vars(value).get("datasets"), list):
             inner |= {f"{name}.datasets[{number}]": dataset for number, dataset in enumerate(datasets)}
@@ -144,7 +149,7 @@ class IndirectState:
         by_scope: dict[str, Changes] = defaultdict(dict)
         for path, change in state["changes"].items():
             holder = self._objects.scopes[path[0]]
-            if not isinstance(holder, SamplerSettings) or holder.is_observed:
+            if path[:2] not in self._caches and (not isinstance(holder, SamplerSettings) or holder.is_observed):
                 by_scope[path[0]][path] = change
         handles = {path for path in self._unset if path not in entries or _is_unsendable(state["changes"], path)}
         sent: Changes = {}

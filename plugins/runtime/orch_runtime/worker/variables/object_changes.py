@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.packing import Packer, copied
 from orch_runtime.worker.variables.script_variables import ScriptObjects
 from orch_runtime.worker.variables.variable_table import COLLECTIONS, SCALARS, Entry, Kind, Path, Table, new_dictionary
@@ -66,6 +67,11 @@ class Saved:
     def _remember(self) -> None:
         self._mark = self._marked()
         self._sample = _sample_bits(self._data) if self._data is not None and self._copy is None else None
+
+    @property
+    def can_restore(self) -> bool:
+        """Whether a change in place can be undone. Without a copy, only appending to a list can."""
+        return self._copy is not None or isinstance(self.value, list)
 
     def _has_other_data(self) -> bool:
         """Return whether the script has replaced the tensor's memory with ``tensor.data = ...`` since the backup."""
@@ -159,18 +165,22 @@ class Snapshot:
         self.table = self._list()
         self._replaced: list[Path] = []  # objects and dictionaries in whose place there is another of the same type
         self._copied_bytes = copied_bytes
-        self._saved = self._backups_of(self.table)
+        self._saved = self._backups_of(self.table.entries)
 
-    def _backups_of(self, table: Table) -> dict[Path, Saved]:
+    def _backups_of(self, entries: Mapping[Path, Entry]) -> dict[Path, Saved]:
         changing = self._objects.changing
         return {
             path: Saved(entry.value, math.inf if path in changing else self._copied_bytes)
-            for path, entry in table.entries.items()
+            for path, entry in entries.items()
             if entry.kind is Kind.VALUE and type(entry.value) not in SCALARS
         }
 
     def _list(self, scopes: Mapping[str, Any] | None = None) -> Table:
         return self._objects.table(scopes=scopes)
+
+    def can_restore(self, path: Path) -> bool:
+        """Return whether :meth:`restore` can undo a change inside the value at `path`."""
+        return path not in self._saved or self._saved[path].can_restore
 
     def before(self, path: Path) -> Any:
         """Return the value that the script's variable at `path` had when the snapshot was taken.
@@ -182,12 +192,13 @@ class Snapshot:
         entry = self.table.entries.get(path)
         return entry.value if entry is not None and entry.kind is Kind.VALUE else None
 
-    def changes(self, scopes: Mapping[str, Any] | None = None) -> Changes:
+    def changes(self, scopes: Mapping[str, Any] | None = None, *, copies: bool = True) -> Changes:
         """Return what has changed since the snapshot, with copies of the new values.
 
         Args:
             scopes: Namespaces to read instead of the script's namespaces of the same names. Pass them if the script's
                 code has run on copies of its variables.
+            copies: If false, the result has the script's own values, which :meth:`restore` may overwrite.
         """
         self._replaced = []
         now = self._list(scopes).entries
@@ -197,7 +208,7 @@ class Snapshot:
             if (earlier := old.get(path)) is entry:  # only the entries of unchanged scalars are shared by tables
                 continue
             if (change := self._change(path, earlier, entry)) is not None:
-                found[path] = change[0], detached(change[1])
+                found[path] = change[0], detached(change[1]) if copies else change[1]
                 if path not in old and type(entry.value) is list and now.get(path[:-1], entry).detail == LISTS:
                     found[path] = APPEND, found[path][1]
             elif entry.kind is not Kind.VALUE and entry.value is not old[path].value:
@@ -377,7 +388,7 @@ def checksum(value: Tensor | np.ndarray, *, sampled: bool) -> int:
         return 0 if value.dtype.hasobject else zlib.crc32(few.tobytes())
     if value.layout != torch.strided or value.is_meta or value.is_quantized or not value.numel():
         return 0
-    flat = value.detach().reshape(-1)
+    flat = local_shards.local(value).detach().reshape(-1)
     flat = flat[:: max(1, len(flat) // SAMPLED)] if sampled else flat
     return zlib.crc32(flat.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes())
 

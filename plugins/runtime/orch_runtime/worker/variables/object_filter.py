@@ -15,6 +15,8 @@ from orch_runtime.worker.user_code.script_code import FRAMEWORKS, is_own, packag
 from orch_runtime.worker.variables.variable_holders import own_slots
 from orch_runtime.worker.variables.variable_table import Path, is_plain
 
+THREADING = ("threading", "_thread")
+
 
 class ObjectFilter:
     """A filter that selects the objects whose attributes are searched for the script's state.
@@ -23,6 +25,8 @@ class ObjectFilter:
     """
 
     def __init__(self) -> None:
+        self.watches_libraries = False  # whether the modules of all libraries but PyTorch are watched, too
+        self.skips_shared = False  # whether to leave out objects with a lock, which other threads change
         self._owners: dict[int, Any] = {}
         self._owner_packages: set[str] = set()
         self._prepared: dict[int, Any] = {}
@@ -53,6 +57,8 @@ class ObjectFilter:
         attributes = getattr(value, "__dict__", {} if own_slots(kind) else None)
         if not isinstance(attributes, dict) or isinstance(value, Enum):
             return False
+        if self.skips_shared and any(package_of(type(item)) in THREADING for item in attributes.values()):
+            return False
         if id(value) in self._owners or is_own(kind) or kind in (SimpleNamespace, argparse.Namespace):
             return True
         has_state = hasattr(kind, "state_dict") and package_of(kind) not in FRAMEWORKS
@@ -68,6 +74,7 @@ class ObjectFilter:
             id(module) in self._owners
             or is_own(type(module))
             or package_of(type(module)) in self._owner_packages
+            or (self.watches_libraries and package_of(type(module)) != "torch")
             or any(package_of(base) == "torchmetrics" for base in type(module).__mro__)
         )
 

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from orch_runtime.worker.state.loop_variables import LoopVariables
+from orch_runtime.worker.state.prepared import EarlierPart
 from orch_runtime.worker.variables import object_changes
 from orch_runtime.worker.variables.dormant_containers import DormantContainers, QuickSnapshot
 from orch_runtime.worker.variables.nested_items import NestedItems, relink
@@ -55,7 +55,8 @@ class ScriptState:
         self._set_up: dict[Path, Any] = {}  # fingerprints of what was created since, when the present loop began
         self._holds = 0
         self._held: QuickSnapshot | None = None
-        self._lost: list[Path] = []
+        self._failed: list[Path] = []  # the changes that the latest load could not apply
+        self._lost: list[Path] = []  # those of them that have left an old value
         self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
         self._loaded: set[Path] = set()
         self._nested = NestedItems(Table())
@@ -156,7 +157,7 @@ class ScriptState:
             entry = original
             if held is not None and entry.kind is Kind.VALUE and held.table.entries.get(path) is entry:
                 entry = entry._replace(value=held.before(path))
-            if (present := fingerprint_of(entry)) == fingerprint:
+            if self._is_left_out(path, entry) or (present := fingerprint_of(entry)) == fingerprint:
                 continue
             defaults += [path] if self._set_up.get(path) == present else []
             operation, value = object_changes.change_to(entry)
@@ -167,6 +168,10 @@ class ScriptState:
                 links[path] = item_links
             changes[path] = OVERWRITE if operation == BIND and id(original.value) == identity else operation, value
         return {"changes": changes, "defaults": defaults, "moved": sorted(moved, key=str), "links": links}
+
+    def _is_left_out(self, path: Path, entry: Entry) -> bool:
+        """Return whether a variable is no part of the state even if it has changed. A subclass may have such ones."""
+        return False
 
     def _entries(self) -> dict[Path, Entry]:
         """Return a dictionary of all the script's variables and their attributes, keyed by their locations.
@@ -221,6 +226,7 @@ class ScriptState:
         if self.skips_iterators:
             iterators = {path for path, entry in table.entries.items() if isinstance(entry.value, Iterator)}
             lost = [path for path in lost if path not in iterators]
+        self._failed = lost
         # Reading a variable that was never set fails by itself. Only stale values need a message.
         self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
 
@@ -251,20 +257,23 @@ class EarlierState:
         self._load(state)
 
 
-class EarlierVariables(LoopVariables):
-    """A reader that restores the script's loop counters from checkpoints in an older format.
+class EarlierVariables(EarlierPart):
+    """A reader for the variables that earlier releases stored under the names that were given to ``run.keep``.
 
-    orch wrote that format at commit 566e0ff.
+    It saves nothing, because :class:`ScriptState` now finds these variables.
     """
 
+    name = "variables"  # in states
+
     def __init__(self, objects: ScriptObjects) -> None:
-        super().__init__()
         self._objects = objects
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for name, value in state.items():
-            scopes = [*self._objects.scopes.values()]
-            next((scope for scope in scopes if name in dict(scope.items())), scopes[0])[name] = value
+        scopes = [*self._objects.scopes.values()]
+        for name in filter(str.isidentifier, state):
+            owners = [scope for scope in scopes if name in dict(scope.items())]
+            for scope in owners or scopes[:1]:
+                scope[name] = state[name]
 
 
 def listed(paths: Collection[Path]) -> str:

@@ -7,11 +7,6 @@ but no changes inside.
 
 An object with several names is listed under its oldest name, because a new worker has that name too. Its other names,
 such as a loop variable, are listed as aliases.
-
-The runtime's `object_snapshots.py` has a similar search, which only serves to undo changes within one process. It
-identifies objects by `id()`, visits the nearest first, and stops at a size limit. It cannot be used here, because this
-table's names go to other workers and into checkpoints. They must not depend on a size limit, and must refer only to
-state that can be sent.
 """
 
 import functools
@@ -20,6 +15,7 @@ import random
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from threading import Thread
 from types import (
     BuiltinFunctionType,
     FrameType,
@@ -34,9 +30,16 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from orch_runtime.worker.sharded import fsdp_state
 from orch_runtime.worker.user_code.script_code import is_own, package_of, script_frames
 from orch_runtime.worker.variables.object_filter import ObjectFilter
-from orch_runtime.worker.variables.variable_holders import GeneratorState, SlottedAttributes, Variables, own_slots
+from orch_runtime.worker.variables.variable_holders import (
+    GeneratorState,
+    OptimizerState,
+    SlottedAttributes,
+    Variables,
+    own_slots,
+)
 from orch_runtime.worker.variables.variable_table import (
     LONG,
     NO_OMISSIONS,
@@ -77,6 +80,8 @@ class ScriptObjects:
         self.initial_ids: dict[Path, int] = {}  # of the values when training began
         self.loop_ids: dict[Path, int] = {}  # of the values when the present loop began
         self.lists_unprepared = False  # whether schedulers and optimizers that are not prepared get entries
+        self.opens_optimizers = False  # whether all optimizers and schedulers do, with what is not saved elsewhere
+        self.unread: set[Path] = set()  # variables that are assigned before their next use, and so keep nothing alive
         self.listed_elsewhere: set[int] = set()  # the ids of objects that another table has
         self.filter = ObjectFilter()
         self._scalars: dict[Path, _Scalars] = {}  # of the newest table
@@ -127,6 +132,9 @@ class ScriptObjects:
         for name, holder in {**self.scopes, **(scopes or {})}.items():
             walk.table.holders[name,] = holder
             for key, value in [*holder.items()]:
+                is_unread = (name, key) in self.unread and type(value) not in SCALARS
+                if is_unread and self.initial_ids.get((name, key)) != id(value):
+                    continue
                 if not key.startswith("__") and (complete or (name, key) not in self.temporaries):
                     walk.visit((name, key), value)
         walk.visit_newer_names()
@@ -221,6 +229,8 @@ class _Walk:
 
     def _is_listed(self, value: Any) -> bool:
         kind: Any = type(value)
+        if self._objects.opens_optimizers and _is_optimizer_or_scheduler(kind):
+            return True
         if self._filter.is_prepared(value) and not isinstance(value, nn.Module):
             return False
         return not _is_skipped(kind) or (self._objects.lists_unprepared and _is_optimizer_or_scheduler(kind))
@@ -266,6 +276,10 @@ class _Walk:
             self.table.holders[path] = state = GeneratorState(value)
             for name, packed in state.items():
                 self.visit((*path, name), packed)
+        elif _is_optimizer_or_scheduler(kind) and self._filter.is_prepared(value):
+            entries[path] = Entry(Kind.OPAQUE, value)
+        elif isinstance(value, torch.optim.Optimizer) and self._objects.opens_optimizers:
+            self._optimizer(path, value)
         elif isinstance(value, torch.optim.Optimizer):
             entries[path] = Entry(Kind.OPAQUE, value)
         elif isinstance(value, torch.optim.lr_scheduler.LRScheduler) or self._filter.follows(value):
@@ -298,6 +312,17 @@ class _Walk:
         for name in known.others:
             self.visit((*path, name), attributes[name])
 
+    def _optimizer(self, path: Path, optimizer: torch.optim.Optimizer) -> None:
+        groups = optimizer.param_groups
+        sizes = [sum(parameter.numel() for parameter in group["params"]) for group in groups]
+        self.table.entries[path] = Entry(Kind.OBJECT, optimizer, f"{type(optimizer).__name__} of {sizes}")
+        for number, group in enumerate(groups):
+            options = (item for item in group.items() if item[0] != "params")
+            self._items((*path, "param_groups", (number,)), group, options)
+        if self._complete:
+            state = OptimizerState(optimizer)
+            self._items((*path, "state"), state, state.items())
+
     def _module(self, path: Path, model: nn.Module) -> None:
         for inner, part in self._filter.parts_of(model):
             if inner and id(part) in self._seen:
@@ -310,7 +335,8 @@ class _Walk:
             self._attributes(part_path, part, _is_not_internal if self._filter.is_watched(part) else _is_configuration)
             if self._filter.has_own_buffers(part):
                 self.visit((*part_path, "_buffers"), part._buffers)
-        if self._complete:
+        # FSDP exchanges the parameters of a prepared model, which must not look like a change.
+        if self._complete and not (self._filter.is_prepared(model) and fsdp_state.managed(model.modules())):
             for name, tensor in (*model.named_parameters(), *model.named_buffers()):
                 self.table.weights.add((*path, name))
                 if self._seen.get(id(tensor), ())[-2:-1] != ("_buffers",):
@@ -337,7 +363,9 @@ def _is_private(path: Path) -> bool:
 def _is_skipped(kind: type) -> bool:
     package = package_of(kind)
     return (
-        issubclass(kind, (*_CODE, *_DATA, *_RESTORED_ELSEWHERE)) or package in _WITHOUT_STATE or package[:5] == "orch_"
+        issubclass(kind, (*_CODE, *_DATA, *_RESTORED_ELSEWHERE, Thread))
+        or package in _WITHOUT_STATE
+        or package[:5] == "orch_"
     )
 
 

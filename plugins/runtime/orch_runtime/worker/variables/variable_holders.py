@@ -1,4 +1,4 @@
-"""Dictionary-like access to state that has no `__dict__`: local variables, `__slots__` and random generators."""
+"""Dictionary-like access to state that has no `__dict__`: local variables, `__slots__`, generators, optimizers."""
 
 import contextlib
 import functools
@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from types import (
     FrameType,
     MemberDescriptorType,
+    MethodType,
 )
 from typing import Any
 
@@ -31,6 +32,22 @@ class Variables:
         code = self.frame.f_code
         if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):  # a resumed script may have lost it
             frame_variables.assign(self.frame, {name: value})
+
+
+class SomeVariables:
+    """The variables called `names` in a namespace, which may be exchanged. A bound method stands for its object."""
+
+    def __init__(self, namespace: Any, names: Iterable[str]) -> None:
+        self.namespace = namespace
+        self._names = sorted(names)
+
+    def items(self) -> Iterable[tuple[str, Any]]:
+        namespace = self.namespace
+        values = [(name, namespace[name]) for name in self._names if name in namespace]
+        return [(name, value.__self__ if type(value) is MethodType else value) for name, value in values]
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.namespace[name] = value
 
 
 class SlottedAttributes:
@@ -94,6 +111,25 @@ class GeneratorState:
                 generator.bit_generator.state = json.loads(state)
             case _:
                 generator.set_state(json.loads(state))
+
+
+class OptimizerState:
+    """An optimizer's values for its parameters, as a mapping with keys such as "3 exp_avg"."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._state = optimizer.state
+        self._parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+    def items(self) -> Iterable[tuple[str, Any]]:
+        return [
+            (f"{number} {name}", value)
+            for number, parameter in enumerate(self._parameters)
+            for name, value in self._state.get(parameter, {}).items()
+        ]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        number, name = key.split(" ", 1)
+        self._state[self._parameters[int(number)]][name] = value
 
 
 @functools.cache

@@ -32,15 +32,59 @@ def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[
 
 @functools.cache
 def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
-    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    return read_after(function, _position(code, instruction))
+
+
+@functools.cache
+def read_after(function: CodeType, after: Position) -> frozenset[Access]:
+    """Return what `function` may still read once it has passed the source position `after`. See :func:`read_later`."""
     scope = scope_of(function)
     if scope is None:
         return frozenset((name,) for name in (*function.co_varnames, *function.co_cellvars))
-    after = line or 0, column or 0
     accesses = {*_reads(scope.body, after, set()), *_read_by_functions(scope), *_read_by_outer_loops(scope, after)}
     if any(_reads_by_name(node) and _end(node) > after for node in ast.walk(scope)):
         accesses |= {(name,) for name in _stored(scope)}
     return frozenset(accesses)
+
+
+def unread_variables(frame: FrameType) -> frozenset[str]:
+    """Return the variables that `frame` will certainly assign again before it reads them, such as the last batch.
+
+    A resumed script begins all loops around the frame's position anew, so each of them counts from its start.
+    """
+    return _unread_variables(frame.f_code, frame.f_lasti)
+
+
+@functools.cache
+def _unread_variables(code: CodeType, instruction: int) -> frozenset[str]:
+    if (scope := scope_of(code)) is None:
+        return frozenset()
+    at = _position(code, instruction)
+    loops = _loops_around(scope, at)
+    is_at_header = bool(loops) and isinstance(loops[-1], ast.For) and at <= _end(loops[-1].iter)
+    read = {*read_after(code, _end(loops[-1]) if is_at_header else at), *_reads(loops[:1], (0, 0), set())}
+    read.update(access for loop in loops[1:] for access in _reads([loop], (0, 0), set()))
+    return frozenset(_stored(scope) - {access[0] for access in read})
+
+
+@functools.cache
+def globals_of_functions(path: str) -> frozenset[str]:
+    """Return the global variables that the functions in the source file `path` may read or assign."""
+    if (tree := parsed(path)) is None:
+        return frozenset()
+    declared = (name for node in ast.walk(tree) if isinstance(node, ast.Global) for name in node.names)
+    return frozenset({*declared, *(access[0] for access in _read_by_functions(tree))})
+
+
+def _position(code: CodeType, instruction: int) -> Position:
+    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
+    return line or 0, column or 0
+
+
+def _loops_around(scope: ast.AST, at: Position) -> list[ast.For | ast.While]:
+    """Return the loops that contain the source position `at`, from the outermost on."""
+    loops = (node for node in ast.walk(scope) if isinstance(node, ast.For | ast.While))
+    return [loop for loop in loops if (loop.lineno, 0) < at <= _end(loop)]
 
 
 def read_before(frame: FrameType) -> frozenset[str]:
@@ -82,12 +126,7 @@ def _read_by_outer_loops(scope: ast.AST, at: Position) -> Iterator[Access]:
     `at` is a source position in the innermost loop. For each outer loop, only its condition and the statements that
     precede the inner loop are searched.
     """
-    loops = [
-        node
-        for node in ast.walk(scope)
-        if isinstance(node, ast.For | ast.While) and (node.lineno, 0) < at <= _end(node)
-    ]
-    for loop in loops[:-1]:
+    for loop in _loops_around(scope, at)[:-1]:
         test = [loop.test] if isinstance(loop, ast.While) else []
         yield from _reads([*test, *(statement for statement in loop.body if _end(statement) < at)], (0, 0), set())
 
@@ -97,6 +136,13 @@ def _reads_by_name(node: ast.AST) -> bool:
         case ast.Call(ast.Name("locals" | "globals" | "vars"), []) | ast.Call(ast.Name("eval" | "exec")):
             return True
     return False
+
+
+def running_call(code: CodeType, instruction: int) -> ast.Call | None:
+    """Return the call in the source that `code` makes at the offset `instruction`, or None if there is none."""
+    end = _position(code, instruction)
+    nodes = ast.walk(parsed(code.co_filename) or ast.Pass())
+    return next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == end), None)
 
 
 def passed_variables(caller: FrameType, callee: CodeType) -> dict[str, str]:
@@ -109,9 +155,7 @@ def passed_variables(caller: FrameType, callee: CodeType) -> dict[str, str]:
 
 @functools.cache
 def _passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dict[str, str]:
-    _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
-    nodes = ast.walk(parsed(code.co_filename) or ast.Pass())
-    call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
+    call = running_call(code, instruction)
     if call is None or (function := scope_of(callee)) is None or any(isinstance(arg, ast.Starred) for arg in call.args):
         return {}
     parameters = [name for name in callee.co_varnames[: callee.co_argcount] if name != "self"]
@@ -143,8 +187,10 @@ def _reads(statements: Iterable[ast.AST], after: Position, assigned: set[str]) -
                 yield from _reads(body, after, assigned)
             case ast.If(test, body, otherwise) | ast.While(test, body, otherwise):
                 yield from _loads(test, after, assigned)
-                yield from _reads(body, after, {*assigned})
-                yield from _reads(otherwise, after, {*assigned})
+                branches = {*assigned}, {*assigned}
+                yield from _reads(body, after, branches[0])
+                yield from _reads(otherwise, after, branches[1])
+                assigned |= set.intersection(*branches)
             case ast.Try(body, handlers, otherwise, final):
                 for block in (body, *(handler.body for handler in handlers), otherwise, final):
                     yield from _reads(block, after, {*assigned})
@@ -178,6 +224,8 @@ def _access(node: ast.AST) -> Access:
             return (name,)
         case ast.Attribute(value, key, ast.Load()) | ast.Subscript(value, ast.Constant(key), ast.Load()):
             return (*outer, key) if (outer := _access(value)) else ()
+        case ast.Call(ast.Name("len"), [value], []):
+            return (*outer, "__len__") if (outer := _access(value)) else ()
     return ()
 
 

@@ -87,8 +87,12 @@ class Table:
 
     def has(self, path: Path) -> bool:
         """Return whether the script has a variable at `path`. Untracked values, such as functions, count too."""
-        holder = self.holders.get(path[:-1])
-        return path in self.entries or (hasattr(holder, "items") and key_of(path) in dict(holder.items()))  # type: ignore[union-attr]
+        return path in self.entries or self.is_set(path)
+
+    def is_set(self, path: Path) -> bool:
+        """Return whether the variable, attribute or dictionary item at `path` has a value at present."""
+        items = getattr(self.holders.get(path[:-1]), "items", None)
+        return items is not None and key_of(path) in dict(items())
 
     def rebind(self, path: Path, value: Any) -> bool:
         """Assign `value` to the script's variable, attribute or item at `path`.

@@ -1,7 +1,9 @@
-"""Tests of the variables in ``run.keep("name")`` across a resume, wherever the checkpoint was taken.
+"""Tests of the state that orch finds in a script across a resume, wherever the checkpoint was taken.
 
 PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again.
 """
+
+import copy
 
 import pytest
 import torch
@@ -10,10 +12,7 @@ from torch.utils.data import TensorDataset
 from tqdm import tqdm
 
 from orch_core.contracts.job import NEWEST
-from orch_runtime.worker.process import result_warnings
-from orch_runtime.worker.state.capture import Start, capture
-from orch_runtime.worker.state.loop_variables import LoopVariables
-from orch_runtime.worker.state.prepared import Prepared
+from tests.worker.loops.threaded_job import initial
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +24,6 @@ def train(run, epochs=3, stop_at=None, break_after=None, *, leaves_last_batch):
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     run.prepare(model, optimizer)
-    run.keep("factor", "count")
     factor = 1.0
 
     def train_epoch():
@@ -53,9 +51,7 @@ def train(run, epochs=3, stop_at=None, break_after=None, *, leaves_last_batch):
 
 @pytest.mark.parametrize("leaves_last_batch", [False, True])
 @pytest.mark.parametrize("end", [{"stop_at": 1}, {"stop_at": 2}, {"epochs": 1}, {"break_after": 0}, {}], ids=str)
-def test_variables_registered_as_training_state_have_their_latest_values_after_a_resume(
-    alone, tmp_path, end, leaves_last_batch
-):
+def test_variables_have_their_latest_values_after_a_resume(alone, tmp_path, end, leaves_last_batch):
     undisturbed = train(alone(shards=2), leaves_last_batch=leaves_last_batch)
     first = alone(shards=2, checkpoint=str(tmp_path))
     train(first, **end, leaves_last_batch=leaves_last_batch)
@@ -70,7 +66,7 @@ def train_with_passed_counters(run, epochs=3, stop_at=None):
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     run.prepare(model, optimizer)
-    run.keep("n", "samples", "renamed")
+    run.keep("n", "samples", "renamed")  # as in a script for an earlier release
 
     def train_epoch(n, samples_before, renamed, factor):
         samples = samples_before
@@ -100,40 +96,62 @@ def test_counters_that_an_epochs_function_gets_and_returns_continue_after_a_resu
     train_with_passed_counters(first, **end)
     first._session.settle()
     resumed = alone(shards=2, checkpoint=str(tmp_path), resume=(NEWEST,))
-    warnings = []
-    monkeypatch.setattr(result_warnings, "warn", warnings.append)
     assert train_with_passed_counters(resumed) == undisturbed
-    if "epochs" in end:
-        [warning] = warnings
-        assert warning.startswith('run.keep("renamed") replaces the argument of train_epoch()')
 
 
-def test_members_compare_the_current_values_of_kept_variables_but_not_those_of_the_epochs_start():
-    def digests(now, at_epoch_start):
-        variables = LoopVariables()
-        variables.names = ["total"]
-        variables.read({"total": now})
-        variables.at_epoch_start = {"total": at_epoch_start}
-        prepared = Prepared()
-        prepared.add(nn.Identity())
-        prepared.add(variables)
-        return capture(prepared, Start.of(prepared)).digests()
-
-    assert digests(0, 12) == digests(0, 4.0) != digests(1, 4.0)
+class Stopper:
+    def __init__(self, patience):
+        self.patience = patience
+        self.bad_epochs = 0
 
 
-def test_a_script_with_explicit_loops_is_warned_once_that_its_named_variables_are_not_saved(alone, monkeypatch):
-    run = alone()
-    warnings = []
-    monkeypatch.setattr(result_warnings, "warn", warnings.append)
-    model = nn.Linear(2, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    run.prepare(model, optimizer)
-    run.keep("count")
-    for _ in run.epochs(1):
+def train_with_objects(run, epochs, patience=2, *, keeps=False):
+    """Train with a moving average, a generator, a scheduler, and an optimizer that the second epoch creates."""
+    model = initial(nn.Linear(2, 1))
+    average = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    generator = torch.Generator().manual_seed(1)
+    stopper = Stopper(patience)
+    run.prepare(model)
+    if keeps:
+        run.keep(stopper=stopper)
+    for epoch in run.epochs(epochs):
+        if epoch == 1:
+            optimizer = torch.optim.Adam(model.parameters())
         for batch in run.batches(SAMPLES, batch_size=4):
-            batch.backward(lambda x: model(x).mean())
+            noise = torch.rand((), generator=generator)
+            for (x,) in batch:
+                (model(x).square().mean() * noise).backward()
             optimizer.step()
             optimizer.zero_grad()
-    [warning] = warnings
-    assert warning.startswith('run.keep("count") works only in a loop over run.loader()')
+            average.weight.data.lerp_(model.weight.data, 0.1)
+        scheduler.step()
+        stopper.bad_epochs += 1
+    return model.weight.tolist(), average.weight.tolist(), scheduler.get_last_lr(), vars(stopper)
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("first_epochs", [1, 2])
+def test_objects_resume_with_what_training_has_changed_and_with_new_settings(alone, tmp_path, first_epochs, keeps):
+    expected = train_with_objects(alone(shards=2), 4, patience=10, keeps=keeps)
+    first = alone(shards=2, checkpoint=str(tmp_path))
+    train_with_objects(first, first_epochs, keeps=keeps)
+    first._session.settle()
+    resumed = alone(shards=2, checkpoint=str(tmp_path), resume=(NEWEST,))
+    assert train_with_objects(resumed, 4, patience=10, keeps=keeps) == expected
+
+
+def test_a_checkpoint_holds_no_batch_activation_or_data_set(alone, tmp_path):
+    run = alone(shards=2, checkpoint=str(tmp_path))
+    model = nn.Linear(1, 1)
+    data = TensorDataset(torch.zeros(4, 100_000, 1))
+    run.prepare(model)
+    total = 0.0
+    for _ in run.epochs(2):
+        for (x,) in run.loader(data, batch_size=2):
+            out = model(x)
+            out.mean().backward()
+            total += out.sum().item()
+    run._session.settle()
+    assert 0 < sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()) < 100_000

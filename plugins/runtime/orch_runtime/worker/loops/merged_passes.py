@@ -1,0 +1,84 @@
+"""The passes of a step in a script's own loop, after which every worker has the values of the whole batch."""
+
+import time
+from collections.abc import Callable, Mapping
+from itertools import pairwise
+from typing import Any, Self
+
+from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.loops.loop_site import NOTHING, LoopSite
+from orch_runtime.worker.loops.passes import Passes
+from orch_runtime.worker.variables.later_values import Callers, Place
+from orch_runtime.worker.variables.pass_variables import undoable
+
+
+class MergedPasses(Passes):
+    """The passes of one step. Call :meth:`in_loop`, :meth:`observe` before each :meth:`end`, and :meth:`merge`.
+
+    Attributes:
+        observed: What the latest pass has computed.
+    """
+
+    site: LoopSite
+    observed = NOTHING
+
+    def in_loop(self, site: LoopSite) -> Self:
+        self.site = site
+        self._whole_batch = self._context.whole_batch
+        return self
+
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the results of the latest pass are discarded."""
+        return self._steps.work.task is not None and self._steps.work.task.rehearsal
+
+    @property
+    def is_trial_due(self) -> bool:
+        """Whether the step needs a trial before this worker's next pass. A joiner that only follows needs none."""
+        is_following = self._steps.work.members_cursor is not None or self.is_rehearsal
+        return not is_following and self._whole_batch.is_trial_due(self.site, self._loader)
+
+    def run_trial(self) -> None:
+        """Test how the batch's shards combine. Raises LoopError if they cannot give its gradient."""
+        self._whole_batch.run_trial(self.site, self._loader, self.start)
+        self._steps.work.began = time.perf_counter()  # the trial says nothing about this worker's speed
+
+    def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
+        data = super()._load(task, spare=spare, late=late)
+        self.observed = NOTHING
+        self.site.variables.begin()
+        self._context.tracking.pass_variables = self.site.variables
+        self._whole_batch.begin_pass(self.site, data)
+        return data
+
+    def observe(self, callers: Callers | None, places: Mapping[str, Place] | None = None) -> None:
+        """Read the values of the pass, whose last statement `callers` are running. `places` saves their search."""
+        self.observed = self.site.observe(callers, self._whole_batch.limit_bytes, places=places)
+
+    def forget(self) -> None:
+        """Reset the variables that an unfinished pass has changed, if there is one."""
+        if self.site.variables.is_open:
+            self.observe(None)
+            self._undo()
+
+    def _undo(self) -> None:
+        self.site.variables.undo(undoable(self.observed.changed))
+
+    def drop(self) -> None:
+        self.forget()
+        super().drop()
+
+    def abandon(self) -> None:
+        self.site.variables.is_open = False  # what the script has set before its `break` stays
+        super().abandon()
+
+    def _send_values(self, task: ShardSamples) -> None:
+        self._undo()
+        self._whole_batch.end_pass(self.site, self.observed, self._loader, task)
+
+    def merge(self, places: Mapping[str, Place], *, is_own: bool) -> Callable[[Mapping[str, Place]], None]:
+        """Give the script the batch's values, once the step is applied. See :meth:`WholeBatch.merge`."""
+        self.observed = NOTHING  # which refers to the pass's tensors
+        self._context.tracking.end_passes()
+        sizes = [stop - start for start, stop in pairwise(self._bounds)]
+        return self._whole_batch.merge(self.site, self._loader, sizes, places, is_own=is_own)

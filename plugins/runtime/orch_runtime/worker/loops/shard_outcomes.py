@@ -1,0 +1,176 @@
+"""The way of a pass's values to all workers, and their merging into the values of the whole batch."""
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_runtime.worker.loops.loop_site import SHAPE, LoopSite, is_shape
+from orch_runtime.worker.state.carried_values import from_pieces, pieces_of
+from orch_runtime.worker.trials import outcomes, value_merger
+from orch_runtime.worker.trials.findings import LoopEvidence
+from orch_runtime.worker.trials.merge_rules import Parts
+from orch_runtime.worker.trials.outcomes import Outcome
+from orch_runtime.worker.trials.unmerged import Unmerged
+from orch_runtime.worker.variables import object_changes
+from orch_runtime.worker.variables.object_blueprints import Blueprint, build
+from orch_runtime.worker.variables.object_changes import Changes, Snapshot
+from orch_runtime.worker.variables.variable_table import Path, shown
+
+OUTCOME_BYTES = 16 << 20  # of the values of all shards of a batch
+
+NO_RULE = (
+    "{name} covers only one shard of the batch, and no sum, mean or concatenation gives its value for the whole batch "
+    "(the loop at {where}): compute it after loss.backward(), from the outputs and labels. If it hands a hidden state "
+    "to the next batch, give it to run.carry()"
+)
+UNSENT = (
+    "{name} covers only one shard of the batch, because it is not plain data or the batch's values exceed "
+    f"{OUTCOME_BYTES >> 20} MiB (the loop at {{where}}): compute what you need from it, such as a count of correct "
+    "predictions, before loss.backward()"
+)
+
+
+@dataclass(slots=True)
+class ShardMessage:
+    """What a shard's pass sends to all workers at the end of the step. Most passes send nothing.
+
+    Attributes:
+        parts: The pass's outcome. A worker with several processes has one for each slice.
+        dtypes: The types of the results that are tensors without dimensions.
+        created: The blueprints of the objects that the pass has created.
+        evidence: The fields of the loop's findings after this step's trial.
+        has_trial: Whether this shard has had a trial of its own.
+        rules: The rules that this trial has found.
+        graph: The checksum of the loss's graph, if it is new.
+        is_due: Whether the next step should have a trial.
+    """
+
+    parts: list[Outcome] = field(default_factory=list)
+    dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
+    created: Mapping[Path, Blueprint] = field(default_factory=dict)
+    evidence: dict[str, Any] | None = None
+    has_trial: bool = False
+    rules: dict[str, list[str]] = field(default_factory=dict)
+    graph: int = 0
+    is_due: bool = False
+
+    def pack(self) -> bytes:
+        """Return the message as bytes, which are empty if it says nothing."""
+        rows = [(dict(part.results), part.changes, dict(part.counts)) for part in self.parts]
+        values = {name: value for name in self.__slots__ if (value := getattr(self, name))}
+        return b"".join(pieces_of(values | {"parts": rows})) if values else b""
+
+    @classmethod
+    def unpack(cls, packed: bytes, device: torch.device) -> ShardMessage:
+        values = dict(from_pieces(memoryview(bytearray(packed)), Tensor.clone, device))
+        return cls([Outcome(None, *row) for row in values.pop("parts")], **values)
+
+
+class Merger:
+    """The merging of one step's outcomes in the loop `site`. `refuse` turns a message into the error to raise."""
+
+    def __init__(
+        self, site: LoopSite, evidence: LoopEvidence, device: torch.device, refuse: Callable[[str], Exception]
+    ) -> None:
+        self._site = site
+        self._evidence = evidence
+        self._device = device
+        self._refuse = refuse
+        self.created: dict[Path, Blueprint] = {}  # the objects to build before the changes are applied
+
+    def merge_parts(self, parts: Sequence[Outcome]) -> Mapping[str, Any]:
+        """Apply the merged changes of a batch's `parts` to the script's variables, and return their merged results."""
+        rules: value_merger.Rules = self._evidence.part_rules
+        if not (self.created or any(part.changes for part in parts)):
+            return {values.name: self._merged(rules, values) for values in outcomes.result_parts(parts)}
+        start = self._snapshot(parts)
+        rules = outcomes.with_declared(self._evidence.part_rules, outcomes.declared_rules(start.table)[0])
+        if len(parts) == 1:  # an outcome with a shape needs its stand-in even so
+            parts = [self._with_stand_ins(parts[0])]
+        whole = outcomes.joined(parts, start, functools.partial(self._merged, rules), results=True)
+        self._apply(start, [whole])
+        return whole.results
+
+    def merge_sequence(self, parts: Sequence[Outcome]) -> Mapping[str, Any]:
+        """Apply the changes of `parts` as if they had run one after the other, and return the last results."""
+        parts = [*map(self._with_stand_ins, parts)]
+        if self.created or any(part.changes for part in parts):
+            start = self._snapshot(parts)
+            rules = outcomes.with_declared(self._evidence.sequence_rules, outcomes.declared_rules(start.table)[1])
+            merge = functools.partial(value_merger.merged, rules=rules, otherwise=self._otherwise, needs_agreement=True)
+            self._apply(start, outcomes.in_sequence(parts, start, merge))
+        results = {name: value for part in parts for name, value in part.results.items()}
+        unknown = (name for name in results if self._evidence.sequence_rules.get(name) == [] and len(parts) > 1)
+        return results | {name: self._stand_in(NO_RULE, name) for name in unknown}
+
+    def _apply(self, start: Snapshot, merged: Sequence[Outcome]) -> None:
+        table = start.table
+        for path, blueprint in self.created.items():
+            table.rebind(path, build(blueprint, lambda reference: None))
+            table = self._site.variables.objects.table()
+        for outcome in merged:
+            object_changes.apply(table, outcome.changes)
+
+    def _snapshot(self, parts: Sequence[Outcome]) -> Snapshot:
+        objects = self._site.variables.objects
+        objects.changing.update(path for part in parts for path in part.changes)
+        return Snapshot(objects)
+
+    def _merged(self, rules: value_merger.Rules, parts: Parts) -> Any:
+        if not any(map(is_shape, parts.values)):
+            return value_merger.merged(parts, rules, self._otherwise)
+        if not all(is_shape(value) and value[SHAPE] for value in parts.values):
+            return self._stand_in(UNSENT, parts.name)
+        sizes = parts.item(SHAPE).item("sizes")
+        shape = value_merger.merged(replace(sizes, before=None), rules, self._otherwise)
+        return self._unsent(parts.name, {**parts.values[0][SHAPE], "sizes": shape})
+
+    def _otherwise(self, parts: Parts) -> Any:
+        """Return the value that no verified rule merges."""
+        for value in filter(value_merger.is_not_finite, parts.values):
+            return value
+        if parts.name.endswith(".state") and isinstance(parts.values[0], str | bytes):  # of a random generator
+            return parts.values[0]
+        is_tested = parts.name in self._evidence.part_rules or parts.name in self._evidence.sequence_rules
+        if parts.counts and (self._evidence.is_per_shard or not is_tested):
+            return value_merger.merged(parts, {parts.name: value_merger.rule_per_shard(parts)}, self._refused)
+        return self._refused(parts)
+
+    def _refused(self, parts: Parts) -> Unmerged:
+        return self._stand_in(NO_RULE, parts.name)
+
+    def _with_stand_ins(self, part: Outcome) -> Outcome:
+        def replaced(name: str, value: Any) -> Any:
+            return self._unsent(name, value[SHAPE]) if is_shape(value) else value
+
+        changes: Changes = {path: (how, replaced(shown(path), value)) for path, (how, value) in part.changes.items()}
+        return replace(
+            part, results={name: replaced(name, value) for name, value in part.results.items()}, changes=changes
+        )
+
+    def _unsent(self, name: str, tensor: Mapping[str, Any] | None) -> Unmerged:
+        if (
+            tensor is None
+            or not isinstance(tensor["sizes"], list)
+            or not all(type(size) is int for size in tensor["sizes"])
+        ):
+            return self._stand_in(UNSENT, name)
+        return self._stand_in(UNSENT, name, shape=tensor["sizes"], dtype=tensor["dtype"], device=self._device)
+
+    def _stand_in(self, message: str, name: str, **attributes: Any) -> Unmerged:
+        return Unmerged(
+            functools.partial(self._refuse, message.format(name=name, where=self._site.where)), **attributes
+        )
+
+
+def named_values(outcome: Outcome, start: Snapshot) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the name of each value in `outcome` that needs a rule, the value, and what the variable held before."""
+    yield from ((name, value, None) for name, value in outcome.results.items())
+    for path, (operation, value) in outcome.changes.items():
+        if not outcomes.is_derived(start.table, path):
+            is_assigned = operation in (object_changes.BIND, object_changes.OVERWRITE)
+            yield shown(path), value, start.before(path) if is_assigned else None

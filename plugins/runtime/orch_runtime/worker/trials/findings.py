@@ -1,0 +1,95 @@
+"""What trials have found out about the loops of a script for orch's own API. It is part of the training state."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from orch_runtime.worker.trials.evidence import Evidence
+from orch_runtime.worker.trials.merge_rules import MEAN, SAMPLES, SUM
+
+WEIGHED = "run.weigh()"  # the count that the script gives itself
+
+
+@dataclass
+class LoopEvidence(Evidence):
+    """The findings for one loop. `split` lists the ways to weight its shards' gradients, the preferred one first.
+
+    Attributes:
+        per_sample: For each of the loss's divisors, its value for one sample, if the first trial found it proportional
+            to the samples. Dividing by this keeps the bits of a plain mean over samples.
+        failures: The trials in a row that have contradicted the earlier ones.
+        further_trials: The trials of a single shard, which look only at its values.
+        is_weighed: Whether the loop calls ``run.weigh``.
+        is_per_shard: Whether the loss is taken to be that of a shard: the script has said so, or cannot be tested.
+        verified: For an evaluation, the values whose merging has been compared with an undivided one.
+        is_undivided: Whether every worker must run the whole evaluation, because some value cannot be merged.
+        run: The run of the job, and the version of its code, that has made the latest trial.
+    """
+
+    whole: list[str] = field(default_factory=lambda: [SAMPLES])
+    split: list[str] = field(default_factory=lambda: [SAMPLES])
+    per_sample: dict[str, float] = field(default_factory=dict)
+    failures: int = 0
+    further_trials: int = 0
+    is_weighed: bool = False
+    is_per_shard: bool = False
+    verified: list[str] = field(default_factory=list)
+    is_undivided: bool = False
+    run: str = ""
+
+    @property
+    def weighting(self) -> tuple[str, float]:
+        """The way in which the gradients are weighted, on which all shards of a step must agree."""
+        return self.split[0], self.per_sample.get(self.split[0], 1.0)
+
+    @cached_property
+    def counts_in_use(self) -> frozenset[str]:
+        """The names of the counts that every pass must read, for its gradient or for its values."""
+        means = (next((rule for rule in rules if rule.startswith(MEAN)), MEAN) for rules in self.part_rules.values())
+        return frozenset({self.split[0], *(mean.removeprefix(MEAN) for mean in means)} - {"", SAMPLES, SUM, WEIGHED})
+
+    def rules(self, *, is_sequence: bool) -> dict[str, list[str]]:
+        """Return the rules for the values of consecutive micro-batches, or for those of the parts of a batch."""
+        return self.sequence_rules if is_sequence else self.part_rules
+
+    def with_rules(self, rules: dict[str, list[str]], *, is_sequence: bool) -> LoopEvidence:
+        return replace(self, sequence_rules=rules) if is_sequence else replace(self, part_rules=rules)
+
+    def fields(self) -> dict[str, Any]:
+        """Return the fields as plain data."""
+        return asdict(self)
+
+
+class Findings:
+    """The findings for each loop of the script, by a name that depends on the loop's source.
+
+    Attributes:
+        has_trained: Whether a release with trials has made a step. A checkpoint of an earlier release leaves it false.
+        has_merged: Whether the script has been given any value of a whole batch or evaluation.
+    """
+
+    changes_in_passes = False
+    may_differ = True  # from those of a run with the same results, for example because a resume adds a trial
+
+    def __init__(self) -> None:
+        self._loops: dict[str, LoopEvidence] = {}
+        self.has_trained = self.has_merged = False
+
+    def __getitem__(self, loop: str) -> LoopEvidence:
+        return self._loops.get(loop) or LoopEvidence()
+
+    def __setitem__(self, loop: str, evidence: LoopEvidence) -> None:
+        self._loops[loop] = evidence
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._loops)
+
+    def state_dict(self) -> dict[str, Any]:
+        loops = {loop: evidence.fields() for loop, evidence in sorted(self._loops.items())}
+        return {"loops": loops, "has_trained": self.has_trained, "has_merged": self.has_merged}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._loops = {loop: LoopEvidence(**fields) for loop, fields in state["loops"].items()}
+        self.has_trained = state["has_trained"]
+        self.has_merged = state["has_merged"]

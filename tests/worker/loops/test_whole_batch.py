@@ -1,0 +1,290 @@
+"""Tests that a script's own loop computes the gradient and the values of the whole batch, as plain PyTorch does.
+
+PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again.
+"""
+
+import linecache
+import sys
+import textwrap
+import zlib
+from types import ModuleType
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+from orch_core.contracts.errors import LoopError
+from tests.worker.loops.threaded_job import Job, initial, strategy  # noqa: F401
+
+BATCH, WIDTH = 12, 6  # a shard has as many samples as a sample has tokens, features and classes
+CLASS_WEIGHTS = torch.tensor([1.0, 2.3, 0.4, 1.7, 3.1, 0.9])
+
+
+def samples():
+    generator = torch.Generator().manual_seed(3)
+    x = torch.randn(BATCH, WIDTH, WIDTH, generator=generator)
+    y = torch.randint(WIDTH, (BATCH, WIDTH), generator=generator)
+    return x, y, torch.arange(WIDTH) < torch.tensor([1, 2, 6, 1, 3, 1, 6, 5, 6, 4, 6, 3])[:, None]
+
+
+def tokens(h, y, **options):
+    return F.cross_entropy(h.flatten(0, 1), y.flatten(), **options)
+
+
+def each_token(h, y):
+    return tokens(h, y, reduction="none").view_as(y)
+
+
+def weighed(run, count, loss):
+    if run is not None:
+        run.weigh(count)
+    return loss
+
+
+def attention(h):
+    return (h @ h.transpose(1, 2)).softmax(-1) @ h
+
+
+def bags(y, mask, net):
+    lengths = mask.sum(1)
+    return F.embedding_bag(y[mask], net.weight, lengths.cumsum(0) - lengths)
+
+
+def penalty(h):
+    (slope,) = torch.autograd.grad(h.tanh().sum(), h, create_graph=True)
+    return (slope.flatten(1).norm(dim=1) - 1).square().mean()
+
+
+LOSSES = [  # of the model's output, targets, a mask, the model and the run
+    "tokens(h, y)",
+    "F.cross_entropy(h, y, label_smoothing=0.1)",
+    "F.cross_entropy(h[:, 0], h[:, 1].softmax(1))",
+    "tokens(h[:, 1:].transpose(0, 1), y[:, 1:].T) / 4",
+    "tokens(h, y, reduction='sum') / len(h)",
+    "tokens(h, y, reduction='sum') / (y.numel() * 0.693)",
+    "(h.square() / len(h)).sum()",
+    "h.square().sum((1, 2)).mean() + 0.1 * net.weight.square().sum()",
+    "h.square().mean(0).sum()",
+    "((each_token(h, y) * mask).sum(1) / mask.sum(1)).mean()",
+    "h.square().sum() / (y >= 0).sum()",
+    "tokens(attention(F.layer_norm(h, [WIDTH])), y)",
+    "torch.stack([(one @ one.T).sum() for one in h]).mean()",
+    "torch.stack([h[:, t].tanh() for t in range(WIDTH)]).logsumexp(0).mean()",
+    "tokens(h, y) + torch.stack([one.square().mean() for one in h]).mean()",
+    "torch.cdist(h[:, 0], net.weight).mean()",
+    "F.triplet_margin_loss(h[:, 0], h[:, 1], h[:, 2])",
+    "penalty(h)",
+    "bags(y, mask, net).square().mean()",
+    "weighed(run, mask.sum(), tokens(h, y.masked_fill(~mask, -100)))",
+    "weighed(run, CLASS_WEIGHTS[y].sum(), tokens(h, y, weight=CLASS_WEIGHTS))",
+    "tokens(h, y, reduction='sum')",
+    "F.mse_loss(h[:, 0], y.float(), reduction='sum') / 4",
+    "h.square().sum(0).mean()",
+    "bags(y, mask, net).square().sum()",
+    "tokens(h, y, weight=CLASS_WEIGHTS)",
+    "tokens(h, y.masked_fill(~mask, -100))",
+    "(each_token(h, y) * mask).sum() / mask.sum().clamp(min=1)",
+    "each_token(h, y)[mask].mean()",
+    "F.cross_entropy(h[mask], y[mask])",
+    "tokens(h, y, reduction='sum') / BATCH",
+    "F.dropout(h, 0.0).sum() * BATCH / len(h)",
+]
+INDIVISIBLE = [
+    "F.cross_entropy(F.normalize(h[:, 0]) @ F.normalize(h[:, 1]).T / 0.1, torch.arange(len(h)))",
+    "torch.einsum('ad,bd->ab', h[:, 0], h[:, 1]).logsumexp(1).mean()",
+    "(torch.cat([h[:, 0], h[:, 1]]) @ torch.cat([h[:, 0], h[:, 1]]).T).tanh().mean()",
+    "(h[:, None] - h[None]).abs().mean()",
+    "torch.cdist(h[:, 0], h[:, 1]).mean()",
+    "(h[:, 0].T @ h[:, 1] / len(h)).square().sum()",
+    "(h - h.mean(0)).square().mean()",
+    "h.var(0).mean()",
+    "(h[:, 0, 0] * y[:, 0].cumsum(0)).mean()",
+    "h.square().mean().sqrt()",
+    "1 - (h.sigmoid() * y[..., None]).sum() / (h.sigmoid().sum() + y.sum())",
+    "tokens(h, y) - 0.5 * torch.sum(1 + h - h.exp())",
+]
+
+
+def gradient(run, loss, *, explicit=False, **options):
+    """Return the gradient of the last of four steps that leave the weights as they are."""
+    net, loss_of = initial(nn.Linear(WIDTH, WIDTH)), eval(f"lambda h, y, mask, net, run: {loss}")
+    if run is None:
+        x, y, mask = samples()
+        loss_of(net(x), y, mask, net, None).backward()
+        return net.weight.grad
+    run.prepare(net)
+    for _ in run.epochs(4, **options):
+        net.zero_grad()
+        if explicit:
+            for batch in run.batches(TensorDataset(*samples()), BATCH, shuffle=False):
+                batch.backward(lambda x, y, mask: loss_of(net(x), y, mask, net, run))
+        else:
+            for part in run.loader(TensorDataset(*samples()), BATCH):
+                loss_of(net(part[0]), *part[1:], net, run).backward()
+    return net.weight.grad
+
+
+@pytest.mark.parametrize("explicit", [True, False])
+@pytest.mark.parametrize("loss", LOSSES)
+def test_the_gradient_is_that_of_the_whole_batch(alone, capfd, loss, explicit):
+    found = gradient(alone(shards=2), loss, explicit=explicit)
+    assert torch.allclose(found, gradient(None, loss), rtol=1e-3, atol=1e-4)
+    assert "orch: " not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("loss", INDIVISIBLE)
+def test_a_loss_that_cannot_be_divided_ends_the_job_before_its_first_step(alone, loss):
+    run = alone(shards=2)
+    with pytest.raises(LoopError, match=r"--shards 1 .* loss_per_shard=True"):
+        gradient(run, loss)
+    assert run._session.steps.global_step == 0
+
+
+def test_both_remedies_for_a_loss_that_cannot_be_divided_work(alone):
+    loss = "h.square().mean().sqrt()"
+    assert torch.allclose(gradient(alone(shards=1), loss), gradient(None, loss))
+    halves = "sum(half.square().mean().sqrt() for half in h.chunk(2)) / 2"
+    assert torch.allclose(gradient(alone(shards=2), loss, loss_per_shard=True), gradient(None, halves), atol=1e-6)
+
+
+def test_wrong_weights_of_the_script_end_the_job(alone):
+    with pytest.raises(LoopError, match="remove that call"):
+        gradient(alone(shards=2), "weighed(run, len(h), tokens(h, y.masked_fill(~mask, -100)))")
+
+
+def test_batch_norm_works_on_each_shard(alone):
+    normalized = "F.batch_norm({}, None, None, training=True).tanh().mean()"
+    expected = gradient(None, f"sum({normalized.format('half')} for half in h.chunk(2)) / 2")
+    assert torch.allclose(gradient(alone(shards=2), normalized.format("h")), expected, atol=1e-6)
+
+
+# ---------------------------------------------------------------- totals
+
+SCRIPT = """
+import io, torch, tqdm
+from collections import defaultdict
+from types import SimpleNamespace
+from torch.utils.data import TensorDataset
+class Meter:
+    def __init__(self): self.sum = self.count = 0
+    def update(self, value, count): self.sum += value * count; self.count += count
+def train(run):
+    net, data = torch.nn.Linear(2, 2), TensorDataset(torch.arange(24.0).view(12, 2), torch.arange(12) % 3 % 2)
+    torch.nn.init.eye_(net.weight), torch.nn.init.zeros_(net.bias)
+    run.prepare(net)
+    results = []
+    {setup}
+    for _ in run.epochs(3):
+        total, seen, stats, meters = 0, [], SimpleNamespace(total=0), defaultdict(Meter)
+{loop}
+        results.append({result})
+    return results
+"""
+FORWARD = "out = net(x); loss = out.square().mean()"
+LOOPS = {
+    "after backward": f"for i, (x, y) in enumerate(run.loader(data, 6)):\n    {FORWARD}; loss.backward()\n    BODY",
+    "before backward": (
+        f"for i, (x, y) in enumerate(tqdm.tqdm(run.loader(data, 6), disable=True)):\n    {FORWARD}\n    BODY\n"
+        f"    loss.backward()"
+    ),
+    "explicit": (
+        f"for i, b in enumerate(run.batches(data, 6, shuffle=False)):\n    for x, y in b:\n"
+        f"        {FORWARD}; loss.backward()\n        BODY"
+    ),
+    "evaluation": (
+        f"for x, y in run.loader(data, 6):\n    {FORWARD}; loss.backward()\n"
+        f"for i, (x, y) in enumerate(run.evaluate(data, 3)):\n    {FORWARD}\n    BODY"
+    ),
+}
+METRIC = "import torchmetrics; f1 = torchmetrics.F1Score('multiclass', num_classes=2, average='macro')"
+
+
+class Plain:
+    """The same calls in one process, without orch."""
+
+    epochs = range
+    loader = evaluate = DataLoader
+    sum = float
+
+    def prepare(self, *objects):
+        pass
+
+    def gather(self, value):
+        return [value]
+
+    def batches(self, data, size, *, shuffle):
+        return ([batch] for batch in DataLoader(data, size, shuffle))
+
+
+def script(loop, body, result, setup="pass"):
+    loop = textwrap.indent(LOOPS[loop].replace("BODY", body), " " * 8)
+    text = SCRIPT.format(loop=loop, result=result, setup=setup)
+    module = ModuleType(f"script_{zlib.crc32(text.encode())}")
+    name = module.__file__ = f"/nowhere/{module.__name__}.py"
+    sys.modules[module.__name__] = module
+    linecache.cache[name] = len(text), None, text.splitlines(keepends=True), name
+    exec(compile(text, name, "exec"), vars(module))
+    return module.train
+
+
+def assert_same(found, expected):
+    torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize(
+    ("body", "result"),
+    [
+        ("total += (out.argmax(1) == y).sum().item()", "total"),
+        ("total += loss.item()", "total / (i + 1)"),
+        ("total = total + loss.item() * len(x)", "total"),
+        ("total = max(total, x.max().item())", "total"),
+        ("seen.extend(y.tolist())", "seen"),
+        ("seen.append(out.detach())", "torch.cat(seen)"),
+        ("stats.total += torch.sum(x)", "stats.total"),
+        ("total += 1; seen.append(i)", "[total, seen]"),
+        ("meters['loss'].update(loss.item(), len(x))", "[meters['loss'].sum, meters['loss'].count]"),
+        ("total += len(x)", "run.sum(total)"),
+        ("seen.extend(y.tolist())", "run.gather(seen)"),
+    ],
+)
+def test_a_total_covers_the_whole_batches(alone, loop, body, result):
+    train = script(loop, body, result)
+    assert_same(train(alone(shards=2)), train(Plain()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("body", ["f1.update(out, y)", "value = f1(out, y)"])
+def test_a_metric_of_torchmetrics_covers_the_whole_batches(alone, loop, body):
+    train = script(loop, body, "f1.compute()", METRIC)
+    assert_same(train(alone(shards=2)), train(Plain()))
+
+
+def test_a_value_without_a_rule_is_refused_when_it_is_used(alone):
+    train = script("before backward", "total += x.std().item()", "total + 1")
+    with pytest.raises(LoopError, match="total covers only one shard"):
+        train(alone(shards=2))
+
+
+def test_an_evaluation_whose_values_have_no_rule_is_not_divided(alone):
+    train = script("evaluation", "total = 0.9 * total + loss.item()", "total")
+    assert_same(train(alone(shards=2)), train(Plain()))
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_every_worker_gets_the_totals_and_a_sum_counts_them_once(loop):
+    train = script(loop, "total += x.sum().item()", "[total, run.sum(total), run.sum(1)]")
+    job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
+    job.finish()
+    assert [worker.history for worker in job.workers.values()] == [[[276, 276, 2]] * 3] * 2
+
+
+def test_logged_values_are_those_of_the_whole_batch_or_get_another_name(alone, capfd):
+    body = "run.log(mean=x.mean(), count=len(x), largest=x.max(), spread=x.std())"
+    (means, *_) = script("before backward", body, "dict(run.means)")(alone(shards=2))
+    assert (means["mean"], means["count"], means["largest"]) == (11.5, 6, (11 + 23) / 2)
+    assert means.keys() == {"loss", "mean", "count", "largest", "spread (mean of shards)"}
+    assert capfd.readouterr().err.count("run.log(spread=...)") == 1
