@@ -2,6 +2,7 @@
 
 import functools
 import sys
+import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from types import FrameType
@@ -76,7 +77,11 @@ class TrainingLoader:
         self._dataset = dataset
         self._has_looked = False
         self._options = {"batch_size": 1, "shuffle": False, **options}
-        self._loader = SeededLoader(self._read_seed, self._make)
+        self._loader = self._seeded()
+
+    def _seeded(self) -> SeededLoader[Loader]:
+        me = weakref.proxy(self)  # a cycle would keep persistent processes alive after the script drops this loader
+        return SeededLoader(lambda: me._read_seed(), lambda seed: me._make(seed))
 
     def _read_seed(self) -> int:
         samplers = self._options.get("sampler"), self._options.get("batch_sampler"), self._replaced_sampler
@@ -90,7 +95,7 @@ class TrainingLoader:
         """Return the underlying loader. It is rebuilt first if the script has changed the length of the data set."""
         loader = self._loader.get()
         if isinstance(loader, IndexedLoader) and loader.sampling.length != samples_in(self._dataset):
-            self._loader = SeededLoader(self._read_seed, self._make)
+            self._loader = self._seeded()
         return self._loader.get()
 
     def __len__(self) -> int:
