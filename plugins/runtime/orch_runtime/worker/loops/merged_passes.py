@@ -25,6 +25,7 @@ class MergedPasses(Passes):
     def in_loop(self, site: LoopSite) -> Self:
         self.site = site
         self._whole_batch = self._context.whole_batch
+        self._earlier_totals = dict(self._steps.epoch.totals.rows)
         return self
 
     @property
@@ -81,4 +82,16 @@ class MergedPasses(Passes):
         self.observed = NOTHING  # which refers to the pass's tensors
         self._context.tracking.end_passes()
         sizes = [stop - start for start, stop in pairwise(self._bounds)]
-        return self._whole_batch.merge(self.site, self._loader, sizes, places, is_own=is_own)
+        assign = self._whole_batch.merge(self.site, self._loader, sizes, places, is_own=is_own)
+        if self._whole_batch.findings[self.site.name].has_found_weights:
+            self._count_by_samples()
+        return assign
+
+    def _count_by_samples(self) -> None:
+        """Give the step's logged values the weight in the epoch's means that they have in one process: its samples."""
+        rows = self._steps.epoch.totals.rows
+        size = self._bounds[-1]
+        for name, mean in self._steps.history.means.items():
+            total, weight = self._earlier_totals.get(name, (0.0, 0.0))
+            if name in rows and rows[name][1] != weight:  # a skipped step does not count
+                rows[name] = total + mean * size, weight + size

@@ -43,6 +43,11 @@ class LoopEvidence(Evidence):
         """The way in which the gradients are weighted, on which all shards of a step must agree."""
         return self.split[0], self.per_sample.get(self.split[0], 1.0)
 
+    @property
+    def has_found_weights(self) -> bool:
+        """Whether the shards are weighted by something else than samples, which the script has not given itself."""
+        return SAMPLES not in self.split and not self.is_weighed
+
     @cached_property
     def counts_in_use(self) -> frozenset[str]:
         """The names of the counts that every pass must read, for its gradient or for its values."""
