@@ -1,4 +1,4 @@
-"""One loop of a script whose body is a pass: reading what a pass has computed, and setting the merged values."""
+"""The reading of the values that a pass has computed in a loop of the script, and the setting of merged values."""
 
 import ast
 import functools
@@ -42,7 +42,7 @@ Replay = Callable[[Any, Callable[[Callers], None]], None]
 
 
 class Observation(NamedTuple):
-    """What a pass has computed besides its gradient.
+    """The values that a pass has computed besides its gradient.
 
     Attributes:
         outcome: The values that can be sent to other workers. A tensor without dimensions is a Python number there.

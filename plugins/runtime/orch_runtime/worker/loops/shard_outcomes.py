@@ -36,7 +36,7 @@ UNSENT = (
 
 @dataclass(slots=True)
 class ShardMessage:
-    """What a shard's pass sends to all workers at the end of the step. Most passes send nothing.
+    """The message that a shard's pass sends to all workers at the end of the step. Most passes send nothing.
 
     Attributes:
         parts: The pass's outcome. A worker with several processes has one for each slice.

@@ -1,4 +1,4 @@
-"""What trials have found out about the loops of a script for orch's own API. It is part of the training state."""
+"""The findings of trials about the loops of a script for orch's own API. They are part of the training state."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
