@@ -221,7 +221,7 @@ def test_skipping_non_finite_steps_also_covers_a_step_in_which_only_a_sparse_gra
     ("optimizer", "sync"), [("adam", "allreduce"), ("momentum", "paramserver"), ("adagrad", "paramserver")]
 )
 def test_a_job_with_sparse_gradients_sends_fewer_bytes_in_total_than_the_size_of_its_embedding_table(optimizer, sync):
-    recipe = Recipe(optimizer, rows=40_000)
+    recipe = Recipe(optimizer, rows=20_000)
     job = Job(WORKERS, script=recipe.script, sync=sync)
     job.finish()
     assert 0 < sum(group.bytes_sent for group in job._groups) < recipe.rows * 3 * 4

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.loops.loop_site import NOTHING, SHAPE, LoopSite, Observation, dtypes_of, unsent_names
-from orch_runtime.worker.loops.shard_outcomes import ShardMessage
+from orch_runtime.worker.loops.shard_message import ShardMessage
 from orch_runtime.worker.loops.whole_batch import WholeBatch
 from orch_runtime.worker.trials import merge_rules, outcomes, value_merger
 from orch_runtime.worker.trials.constant_randomness import EXACT

@@ -176,7 +176,7 @@ class LoopSite:
     def assign(
         self,
         results: Mapping[str, Any],
-        dtypes: Mapping[str, torch.dtype],
+        dtypes: Mapping[str, str],
         places: Mapping[str, Place],
         device: torch.device,
     ) -> None:
@@ -189,19 +189,18 @@ class LoopSite:
             value = merged
             if name in dtypes and not isinstance(merged, Unmerged):
                 own = place.value if place is not None else None
-                value = torch.full(
-                    (), merged, dtype=dtypes[name], device=own.device if isinstance(own, Tensor) else device
-                )
+                home = own.device if isinstance(own, Tensor) else device
+                value = torch.scalar_tensor(merged, dtype=getattr(torch, dtypes[name]), device=home)
             if place is not None:
                 place.holder[place.key] = value
             elif self.body is not None and self.body.is_one_pass and name in self.temporaries:
                 self.body.frame.f_locals[name] = value
 
 
-def dtypes_of(places: Mapping[str, Place]) -> dict[str, torch.dtype]:
-    """Return the types of the results that an outcome has as Python numbers."""
+def dtypes_of(places: Mapping[str, Place]) -> dict[str, str]:
+    """Return the names of the types of the results that an outcome has as Python numbers."""
     return {
-        name: place.value.dtype
+        name: _type_name(place.value)
         for name, place in places.items()
         if _is_number(place.value) and not place.is_only_measured
     }
@@ -246,7 +245,11 @@ def _size_of(value: Any) -> int | None:
 
 
 def _shape_of(value: Any) -> dict[str, Any]:
-    return {SHAPE: {"sizes": [*value.shape], "dtype": value.dtype} if isinstance(value, Tensor) else None}
+    return {SHAPE: {"sizes": [*value.shape], "dtype": _type_name(value)} if isinstance(value, Tensor) else None}
+
+
+def _type_name(tensor: Tensor) -> str:
+    return str(tensor.dtype).removeprefix("torch.")
 
 
 def _is_number(value: Any) -> bool:
@@ -263,7 +266,11 @@ def _is_of_batch(value: Any, lasting: Iterable[int]) -> bool:
         return True
     if isinstance(value, torch.nn.Parameter) or callable(value) and not tensors_in([value]) or id(value) in lasting:
         return False
-    return _size_of(value) is not None or bool(tensors_in([value, getattr(value, "__dict__", {})]))
+    return (
+        isinstance(value, Tensor)
+        or _size_of(value) is not None
+        or bool(tensors_in([value, getattr(value, "__dict__", {})]))
+    )
 
 
 @functools.cache

@@ -1,15 +1,13 @@
-"""The way of a pass's values to all workers, and their merging into the values of the whole batch."""
+"""The merging of the values of a batch's passes into the values of the whole batch."""
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from orch_runtime.worker.loops.loop_site import SHAPE, LoopSite, is_shape
-from orch_runtime.worker.state.carried_values import from_pieces, pieces_of
 from orch_runtime.worker.trials import outcomes, value_merger
 from orch_runtime.worker.trials.findings import LoopEvidence
 from orch_runtime.worker.trials.merge_rules import Parts
@@ -32,42 +30,6 @@ UNSENT = (
     f"{OUTCOME_BYTES >> 20} MiB (the loop at {{where}}): compute what you need from it, such as a count of correct "
     "predictions, before loss.backward()"
 )
-
-
-@dataclass(slots=True)
-class ShardMessage:
-    """The message that a shard's pass sends to all workers at the end of the step. Most passes send nothing.
-
-    Attributes:
-        parts: The pass's outcome. A worker with several processes has one for each slice.
-        dtypes: The types of the results that are tensors without dimensions.
-        created: The blueprints of the objects that the pass has created.
-        evidence: The fields of the loop's findings after this step's trial.
-        has_trial: Whether this shard has had a trial of its own.
-        rules: The rules that this trial has found.
-        graph: The checksum of the loss's graph, if it is new.
-        is_due: Whether the next step should have a trial.
-    """
-
-    parts: list[Outcome] = field(default_factory=list)
-    dtypes: Mapping[str, torch.dtype] = field(default_factory=dict)
-    created: Mapping[Path, Blueprint] = field(default_factory=dict)
-    evidence: dict[str, Any] | None = None
-    has_trial: bool = False
-    rules: dict[str, list[str]] = field(default_factory=dict)
-    graph: int = 0
-    is_due: bool = False
-
-    def pack(self) -> bytes:
-        """Return the message as bytes, which are empty if it says nothing."""
-        rows = [(dict(part.results), part.changes, dict(part.counts)) for part in self.parts]
-        values = {name: value for name in self.__slots__ if (value := getattr(self, name))}
-        return b"".join(pieces_of(values | {"parts": rows})) if values else b""
-
-    @classmethod
-    def unpack(cls, packed: bytes, device: torch.device) -> ShardMessage:
-        values = dict(from_pieces(memoryview(bytearray(packed)), Tensor.clone, device))
-        return cls([Outcome(None, *row) for row in values.pop("parts")], **values)
 
 
 class Merger:
@@ -125,8 +87,9 @@ class Merger:
             return value_merger.merged(parts, rules, self._otherwise)
         if not all(is_shape(value) and value[SHAPE] for value in parts.values):
             return self._stand_in(UNSENT, parts.name)
-        sizes = parts.item(SHAPE).item("sizes")
-        shape = value_merger.merged(replace(sizes, before=None), rules, self._otherwise)
+        sizes = [value[SHAPE]["sizes"] for value in parts.values]
+        name = f"{parts.name}[{SHAPE!r}]['sizes']"
+        shape = value_merger.merged(Parts(name, sizes, None, parts.counts), rules, self._otherwise)
         return self._unsent(parts.name, {**parts.values[0][SHAPE], "sizes": shape})
 
     def _otherwise(self, parts: Parts) -> Any:
@@ -159,12 +122,13 @@ class Merger:
             or not all(type(size) is int for size in tensor["sizes"])
         ):
             return self._stand_in(UNSENT, name)
-        return self._stand_in(UNSENT, name, shape=tensor["sizes"], dtype=tensor["dtype"], device=self._device)
+        dtype = getattr(torch, tensor["dtype"])
+        return self._stand_in(UNSENT, name, shape=tensor["sizes"], dtype=dtype, device=self._device)
 
     def _stand_in(self, message: str, name: str, **attributes: Any) -> Unmerged:
-        return Unmerged(
-            functools.partial(self._refuse, message.format(name=name, where=self._site.where)), **attributes
-        )
+        refuse = self._refuse
+        where = self._site.where  # the script's variable must not keep the site's frame alive
+        return Unmerged(lambda: refuse(message.format(name=name, where=where)), **attributes)
 
 
 def named_values(outcome: Outcome, start: Snapshot) -> Iterator[tuple[str, Any, Any]]:

@@ -13,6 +13,7 @@ A pass therefore leaves nothing behind, and can be repeated by any worker.
 import itertools
 import math
 import sys
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -31,7 +32,8 @@ from orch_runtime.worker.loops.current_pass import PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_site import LoopSite, Observation, dtypes_of, unsent_names
 from orch_runtime.worker.loops.loop_trials import FAILURES_TO_STOP, Experiment, LoopTrials, Untestable
-from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, ShardMessage, named_values
+from orch_runtime.worker.loops.shard_message import ShardMessage
+from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.trials import value_merger
 from orch_runtime.worker.trials.evidence import MAX_ATTEMPTS
@@ -245,7 +247,9 @@ class WholeBatch:
         message = ShardMessage(dtypes=dtypes_of(observed.places), created=observed.created)
         evidence = self._evidence
         if self._tried is not None and self._tried[0] == steps.next_step:
-            message.evidence = evidence.fields()
+            message.weighting = zlib.crc32(repr(evidence.weighting).encode()) or 1
+            if task.shard == 0:  # which is never empty
+                message.evidence = evidence.changes_from(self.findings[site.name])
         outcome = observed.outcome
         if self._parts > 1:
             if self._needs_further_trial(site, observed.outcome, report, loader):
@@ -389,8 +393,8 @@ class WholeBatch:
         parts = [
             part
             for shard, size in enumerate(sizes)
-            for part in messages.get(Shard(shard), ShardMessage()).parts
-            or [Outcome(counts={SAMPLES: size})] * bool(size)
+            if size
+            for part in (messages.get(Shard(shard)) or ShardMessage()).parts or [Outcome(counts={SAMPLES: size})]
         ]
         merger = Merger(site, evidence, self.device(), self._guard.wrong)
         merger.created = {path: plan for message in messages.values() for path, plan in message.created.items()}
@@ -416,12 +420,11 @@ class WholeBatch:
     def _adopt(self, site: LoopSite, messages: Sequence[ShardMessage], loader: Loader) -> LoopEvidence:
         """Add the findings in the shards' `messages` to those of the loop, and return them."""
         evidence = self._known(site)
-        if not any(one.evidence or one.has_trial or one.graph or one.is_due for one in messages):
+        if not any(one.weighting or one.has_trial or one.graph or one.is_due for one in messages):
             return evidence
-        tried = [LoopEvidence(**message.evidence) for message in messages if message.evidence]
-        if len({found.weighting for found in tried}) > 1:
+        if len({message.weighting for message in messages} - {0}) > 1:
             raise self._guard.wrong(DISAGREEMENT.format(where=site.where))
-        evidence = tried[0] if tried else self.findings[site.name]
+        evidence = replace(self.findings[site.name], **messages[0].evidence)
         rules = dict(evidence.rules(is_sequence=loader.adds_passes))
         for name, found in itertools.chain.from_iterable(message.rules.items() for message in messages):
             rules[name] = [rule for rule in rules.get(name, found) if rule in found] or rules.get(name, [])

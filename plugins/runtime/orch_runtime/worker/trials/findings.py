@@ -61,9 +61,9 @@ class LoopEvidence(Evidence):
     def with_rules(self, rules: dict[str, list[str]], *, is_sequence: bool) -> LoopEvidence:
         return replace(self, sequence_rules=rules) if is_sequence else replace(self, part_rules=rules)
 
-    def fields(self) -> dict[str, Any]:
-        """Return the fields as plain data."""
-        return asdict(self)
+    def changes_from(self, earlier: LoopEvidence) -> dict[str, Any]:
+        """Return the fields that differ from those of `earlier`, as plain data."""
+        return {name: value for name, value in asdict(self).items() if value != getattr(earlier, name)}
 
 
 class Findings:
@@ -91,7 +91,7 @@ class Findings:
         return iter(self._loops)
 
     def state_dict(self) -> dict[str, Any]:
-        loops = {loop: evidence.fields() for loop, evidence in sorted(self._loops.items())}
+        loops = {loop: asdict(evidence) for loop, evidence in sorted(self._loops.items())}
         return {"loops": loops, "has_trained": self.has_trained, "has_merged": self.has_merged}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

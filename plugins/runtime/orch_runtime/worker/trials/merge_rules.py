@@ -54,11 +54,11 @@ class Parts:
 
         Return None if their keys differ, or if any value is not a collection.
         """
-        key_lists = [_keys(value) for value in self.values]
+        key_lists = [keys_of(value) for value in self.values]
         return key_lists[0] if all(keys == key_lists[0] for keys in key_lists) else None
 
     def item(self, key: Any) -> Parts:
-        before = self.before[key] if key in (_keys(self.before) or ()) else None
+        before = self.before[key] if key in (keys_of(self.before) or ()) else None
         return Parts(f"{self.name}[{key!r}]", [value[key] for value in self.values], before, self.counts)
 
 
@@ -72,7 +72,7 @@ def matching(
     `tolerance` is the relative error allowed for floats. `noise` maps names to allowed absolute errors. These apply to
     integers too, because rounding can flip a prediction and so change a count of correct predictions.
     """
-    if (keys := parts.keys()) is not None and keys == _keys(whole):
+    if (keys := parts.keys()) is not None and keys == keys_of(whole):
         for key in keys or ():
             yield from matching(parts.item(key), whole[key], rules, tolerance, noise)
         return
@@ -97,18 +97,18 @@ def gaps(name: str, value: Any, other: Any) -> Iterator[tuple[str, float]]:
     If both are collections with the same keys, also yield such a pair for each item, under a name like "name[0]".
     """
     yield name, _gap(value, other)
-    if (keys := _keys(value)) and keys == _keys(other):
+    if (keys := keys_of(value)) and keys == keys_of(other):
         for key in keys:
             yield from gaps(f"{name}[{key!r}]", value[key], other[key])
 
 
 def _gap(value: Any, other: Any) -> float:
-    if (keys := _keys(value)) is not None and keys == _keys(other):
+    if (keys := keys_of(value)) is not None and keys == keys_of(other):
         return max((_gap(value[key], other[key]) for key in keys), default=0.0)
     with suppress(*_MISMATCH):
         if is_equal(value, other):
             return 0.0
-        if isinstance(value, _NUMBERS) and isinstance(other, _NUMBERS) and np.shape(value) == np.shape(other):
+        if isinstance(value, _NUMBERS) and isinstance(other, _NUMBERS) and _shape(value) == _shape(other):
             return float((_as_tensor(value) - _as_tensor(other)).abs().max().nan_to_num(math.inf, math.inf))
     return math.inf
 
@@ -149,9 +149,12 @@ def results_of(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
     has_mean = False
     for rule in rules:
         if not (has_mean and rule.startswith(MEAN)):
-            with suppress(*_MISMATCH):
-                yield _combine(rule, parts)
-                has_mean |= rule.startswith(MEAN)
+            try:
+                result = _combine(rule, parts)
+            except _MISMATCH:
+                continue
+            yield result
+            has_mean |= rule.startswith(MEAN)
 
 
 def _combine(rule: str, parts: Parts) -> Any:
@@ -172,7 +175,7 @@ def _combine(rule: str, parts: Parts) -> Any:
         return torch.cat([*values], dim=1)
     if rule.startswith(MEAN):
         return _mean(values, [counts[rule.removeprefix(MEAN)] for counts in parts.counts])
-    if not all(isinstance(value, _NUMBERS) and np.shape(value) == np.shape(first) for value in values):
+    if not all(isinstance(value, _NUMBERS) and _shape(value) == _shape(first) for value in values):
         raise TypeError(rule)
     if rule in ("max", "min"):
         library = torch if isinstance(first, Tensor) else np if isinstance(first, np.ndarray) else None
@@ -188,7 +191,7 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     first = counted[0][0]
     if all(is_equal(value, first) for value, _ in counted):
         return first
-    if not all(_is_real(value) and np.shape(value) == np.shape(first) for value, _ in counted):
+    if not all(_is_real(value) and _shape(value) == _shape(first) for value, _ in counted):
         raise TypeError("only real numbers of one shape have a mean")
     total = sum(weight for _, weight in counted)
     return sum(value * (weight / total) for value, weight in counted)
@@ -196,8 +199,8 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
 
 def is_close(value: Any, other: Any, allowed: float) -> bool:
     """Return whether two plain values are equal, with floats compared within `allowed` plus rounding error."""
-    if (keys := _keys(value)) is not None:
-        return keys == _keys(other) and all(is_close(value[key], other[key], allowed) for key in keys)
+    if (keys := keys_of(value)) is not None:
+        return keys == keys_of(other) and all(is_close(value[key], other[key], allowed) for key in keys)
     if not (_is_real(value) and _is_real(other)):
         return is_equal(value, other)
     ours = _as_tensor(value)
@@ -212,21 +215,26 @@ def magnitude(value: Any) -> float:
 
 
 def _distance(value: Any, before: Any) -> float:
-    if (keys := _keys(value)) is not None:
+    if (keys := keys_of(value)) is not None:
         return max((_distance(value[key], None) for key in keys), default=0.0)
-    if not _is_real(value) or not math.prod(np.shape(value)):
+    if not _is_real(value) or not math.prod(_shape(value)):
         return 0.0
     tensor = _as_tensor(value).nan_to_num(0.0, 0.0, 0.0)
     size = float(tensor.abs().max())
-    if isinstance(before, _NUMBERS) and np.shape(before) == np.shape(value):  # a total grows, its changes do not
+    if isinstance(before, _NUMBERS) and _shape(before) == _shape(value):  # a total grows, its changes do not
         return min(size, float((tensor - _as_tensor(before)).nan_to_num(0.0, size, size).abs().max())) or size
     return size
 
 
-def _keys(value: Any) -> list[Any] | None:
+def keys_of(value: Any) -> list[Any] | None:
+    """Return the keys of a plain dictionary, the indices of a plain list or tuple, and otherwise None."""
     if type(value) is dict:
         return [*value]
     return [*range(len(value))] if type(value) in (list, tuple) else None
+
+
+def _shape(number: Any) -> tuple[int, ...]:
+    return getattr(number, "shape", ())  # `np.shape` would first make an array
 
 
 def _is_real(value: Any) -> bool:

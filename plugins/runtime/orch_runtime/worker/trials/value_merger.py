@@ -1,18 +1,31 @@
 """The merging of the values of a script's own loop. A value that no rule merges gets a stand-in instead of a guess."""
 
+import functools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 
-from orch_runtime.worker.trials.merge_rules import ADD, CONCATENATE, MEAN, SAMPLES, SUM, Parts, agree, results_of
+from orch_runtime.worker.trials.merge_rules import (
+    ADD,
+    CONCATENATE,
+    MEAN,
+    SAMPLES,
+    SUM,
+    Parts,
+    agree,
+    keys_of,
+    results_of,
+)
 from orch_runtime.worker.variables.object_changes import is_equal
 
 Rules = Mapping[str, Sequence[str]]  # by the name of a value: the rules that have passed all trials
 
 PROPORTIONAL = 1e-4  # the relative error within which a value counts as a multiple of the loss
+_ONES: Mapping[str, float] = defaultdict(lambda: 1.0)  # the counts of a part that is merged with itself
 
 
 def merged(parts: Parts, rules: Rules, otherwise: Callable[[Parts], Any], *, needs_agreement: bool = False) -> Any:
@@ -40,25 +53,28 @@ def is_settled(name: str, value: Any, before: Any, rules: Rules) -> bool:
     They may not have seen the value. Or they have seen only zeros, whose sum is also their mean and their maximum. The
     test merges the value with itself, which gives these rules different results unless it is such a zero.
     """
-    if has_one_meaning(rules.get(name)):
-        return True
-    counts = dict.fromkeys((rule.removeprefix(MEAN) for each in rules.values() for rule in each), 1.0)
-    return all(_are_settled(Parts(name, [value, value], before, [counts, counts]), rules))
+    if (known := rules.get(name)) is not None:
+        parts = Parts(name, [value, value], before, [_ONES, _ONES])
+        return has_one_meaning(known, is_total=before is not None) or agree([*results_of(known, parts)])
+    if (keys := keys_of(value)) is None:
+        return False
+    earlier = keys_of(before) or ()
+    return all(
+        is_settled(f"{name}[{key!r}]", value[key], before[key] if key in earlier else None, rules) for key in keys
+    )
 
 
-def has_one_meaning(rules: Sequence[str] | None) -> bool:
-    """Return whether the `rules` that remain for a value give one result for equal parts. None means no trial."""
-    return rules is not None and len({*map(_kind, rules)}) < 2
+def has_one_meaning(rules: Sequence[str] | None, *, is_total: bool = False) -> bool:
+    """Return whether the `rules` that remain for a value give one result for equal parts. None means no trial.
+
+    `is_total` says that the variable has an earlier value, without which its changes add up to the sum of its parts.
+    """
+    return rules is not None and len(_kinds(tuple(rules), is_total)) < 2
 
 
-def _are_settled(parts: Parts, rules: Rules) -> Iterator[bool]:
-    if parts.name in rules:
-        yield agree([*results_of(rules[parts.name], parts)])
-    elif (keys := parts.keys()) is None:
-        yield False
-    else:
-        for key in keys:
-            yield from _are_settled(parts.item(key), rules)
+@functools.cache
+def _kinds(rules: tuple[str, ...], is_total: bool) -> set[str]:
+    return {SUM if rule == ADD and not is_total else _kind(rule) for rule in rules}
 
 
 def _kind(rule: str) -> str:

@@ -3,6 +3,7 @@
 After a pass, they cover only one shard. The caller merges them, and puts the batch's values in their places.
 """
 
+import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -115,7 +116,7 @@ def places_in(frame: FrameType, accesses: Collection[Access], where: str = "") -
 
 def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[str, Place]]:
     known = frame.f_locals
-    for name, *keys in sorted(accesses, key=str):
+    for name, *keys in _in_order(frozenset(accesses)):
         if name not in known or name in frame.f_code.co_freevars:
             continue
         holder: Any = known if known is frame.f_globals else Variables(frame)
@@ -134,6 +135,11 @@ def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[st
             yield from ((f"{name}.{item}", Place(value, item, value[item])) for item in value)
         else:
             yield name, Place(holder, key, value, isinstance(value, Tensor) and bool(keys) and keys[0] in MEASURES)
+
+
+@functools.cache
+def _in_order(accesses: frozenset[Access]) -> list[Access]:
+    return sorted(accesses, key=str)
 
 
 def _is_machinery(value: Any) -> bool:

@@ -1,0 +1,112 @@
+"""Benchmark of this installation of orch against another one, such as that of the last release.
+
+    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,examples}] [--pairs 20] [--widths 1024 16384]
+
+`steps`: two workers run the README's loop, once without reading the loss and once with a running total. The two
+installations take turns, and each figure is the median of this one's step time divided by the other's.
+
+`examples`: both run each example with the same seed. The figures are the least times until the first step, and whether
+the final weights are the same.
+"""
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from suspension import process_tree
+from take_turns import Gate
+from throughput import run, started
+
+HERE = Path(__file__).parent
+OURS = Path(sys.executable).with_name("orch")
+WORKERS = 2
+TURN_S = 0.4
+HANG_S = 300.0
+EXAMPLE_RUNS = 3
+EXAMPLES = {
+    "accumulate": "--steps 10",
+    "bytegpt": "--megabytes 0.05 --sample 1",
+    "digits": "--epochs 2",
+    "diloco": "--epochs 1",
+    "recommender": "--samples 20000",
+    "strategies": "--epochs 2",
+}
+
+
+def command(orch: Path, *words: object) -> list[str]:
+    return [str(word) for word in (orch, "run", "--workers", WORKERS, "--seed", 7, *words)]
+
+
+@contextmanager
+def waiting(orch: Path, habit: str, width: int) -> Iterator[Gate]:
+    """Start the README's loop, wait for its warm-up, and yield the gate that grants its turns."""
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        folder = Path(name)
+        gate = Gate(folder, WORKERS, HANG_S)
+        stack.callback(gate.close)
+        words = command(orch, HERE / "workloads" / "readme_loop.py", habit, width, folder)
+        process = stack.enter_context(started(words, folder, ORCH_HOME=name))
+        gate.await_warm(lambda: process.poll() is None, partial(process_tree, process.pid))
+        yield gate
+        gate.close()
+        if process.wait(HANG_S):
+            raise RuntimeError(f"{orch} has failed:\n{(folder / 'output').read_text()[-4000:]}")
+
+
+def compare_steps(other: Path, habit: str, width: int, pairs: int) -> dict[str, Any]:
+    with waiting(other, habit, width) as before, waiting(OURS, habit, width) as after:
+        turns = [[gate.let_run(TURN_S, (before, after)) for gate in (before, after)] for _ in range(pairs)]
+    return {
+        "habit": habit,
+        "width": width,
+        "step_ms": round(1000 * statistics.median(ours.step_s for _, ours in turns), 2),
+        "step": round(statistics.median(ours.step_s / theirs.step_s for theirs, ours in turns), 3),
+        "peak_memory": round(turns[-1][1].peak_kib / turns[-1][0].peak_kib, 3),
+    }
+
+
+def summary_of(orch: Path, example: str) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as name:
+        script = HERE.parent / "examples" / example / "train.py"
+        words = command(orch, "--summary", "summary.json", script, *EXAMPLES[example].split())
+        code, output = run(words, Path(name), ORCH_HOME=name)
+        if code:
+            raise RuntimeError(f"{orch} has failed:\n{output[-4000:]}")
+        summary: dict[str, Any] = json.loads(Path(name, "summary.json").read_text())
+    return summary
+
+
+def compare_example(other: Path, example: str) -> dict[str, Any]:
+    pairs = [[summary_of(orch, example) for orch in (other, OURS)] for _ in range(EXAMPLE_RUNS)]
+    before, after = (min(summary["first_step_s"] for summary in runs) for runs in zip(*pairs, strict=True))
+    hashes = {summary["weights_sha256"] for pair in pairs for summary in pair}
+    return {"example": example, "first_step_s": after, "later_s": round(after - before, 2), "same": len(hashes) == 1}
+
+
+def measure(other: Path, only: Sequence[str], widths: Sequence[int], pairs: int) -> Iterator[dict[str, Any]]:
+    if "steps" in only:
+        yield from (compare_steps(other, habit, width, pairs) for width in widths for habit in ("silent", "total"))
+    if "examples" in only:
+        yield from (compare_example(other, example) for example in EXAMPLES)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("other", type=Path, help="the `orch` command of the other installation")
+    parser.add_argument("--only", nargs="+", choices=["steps", "examples"], default=["steps", "examples"])
+    parser.add_argument("--pairs", type=int, default=20)
+    parser.add_argument("--widths", type=int, nargs="+", default=[1024, 16384], help="1024 is the README's")
+    options = parser.parse_args()
+    for row in measure(options.other.absolute(), options.only, options.widths, options.pairs):
+        print(json.dumps(row), flush=True)
+
+
+if __name__ == "__main__":
+    main()

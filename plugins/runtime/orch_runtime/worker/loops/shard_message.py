@@ -1,0 +1,84 @@
+"""The message in which a shard's pass sends the script's values to all workers, with the step's barrier.
+
+Every worker reads the messages of all shards in every step, and most hold only a few numbers. So plain values are
+MessagePack, and only the others, such as tensors and tuples, take the slower way of the training state.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+import torch
+from msgspec.msgpack import Ext
+from torch import Tensor
+
+from orch_runtime.worker.state.carried_values import from_pieces, pieces_of
+from orch_runtime.worker.trials.outcomes import Outcome
+from orch_runtime.worker.variables.object_blueprints import Blueprint
+from orch_runtime.worker.variables.variable_table import Path
+
+_FRAME = msgspec.msgpack.Decoder(tuple[msgspec.Raw, bytearray])  # the plain values, and the others
+
+
+@dataclass(slots=True)
+class ShardMessage:
+    """The message that a shard's pass sends to all workers at the end of the step. Most passes send nothing.
+
+    Attributes:
+        parts: The pass's outcome. A worker with several processes has one for each slice.
+        dtypes: The names of the types of the results that are tensors without dimensions.
+        created: The blueprints of the objects that the pass has created.
+        evidence: In the first shard's message, the fields of the loop's findings that this step's trial has changed.
+        weighting: After such a trial, a checksum of the way in which the shard's gradient is weighted.
+        has_trial: Whether this shard has had a trial of its own.
+        rules: The rules that this trial has found.
+        graph: The checksum of the loss's graph, if it is new.
+        is_due: Whether the next step should have a trial.
+    """
+
+    parts: list[Outcome] = field(default_factory=list)
+    dtypes: Mapping[str, str] = field(default_factory=dict)
+    created: Mapping[Path, Blueprint] = field(default_factory=dict)
+    evidence: dict[str, Any] = field(default_factory=dict)
+    weighting: int = 0
+    has_trial: bool = False
+    rules: dict[str, list[str]] = field(default_factory=dict)
+    graph: int = 0
+    is_due: bool = False
+
+    def pack(self) -> bytes:
+        """Return the message as bytes, which are empty if it says nothing."""
+        values = {name: value for name in self.__slots__ if (value := getattr(self, name))}
+        if not values:
+            return b""
+        if self.parts:
+            values["parts"] = [[dict(part.results), part.changes, dict(part.counts)] for part in self.parts]
+        others: dict[str, Any] = {}
+        plain = _with_references(values, others)
+        return msgspec.msgpack.encode((plain, b"".join(pieces_of(others)) if others else b""))
+
+    @classmethod
+    def unpack(cls, packed: bytes, device: torch.device) -> ShardMessage:
+        plain, rest = _FRAME.decode(packed)
+        others = from_pieces(memoryview(rest), Tensor.clone, device) if rest else {}
+        values = msgspec.msgpack.decode(plain, ext_hook=lambda _, name: others[str(name, "ascii")])
+        return cls([Outcome(None, *row) for row in values.pop("parts", ())], **values)
+
+
+def _with_references(value: Any, others: dict[str, Any]) -> Any:
+    """Return `value` with a reference into `others` in place of each item that MessagePack would not keep exactly."""
+    kind = type(value)
+    if kind in (float, bool) or value is None or _is_plain_text(value) or (kind is int and value.bit_length() < 64):
+        return value
+    if kind is list:
+        return [_with_references(item, others) for item in value]
+    if kind is dict and all(map(_is_plain_text, value)):
+        return {key: _with_references(item, others) for key, item in value.items()}
+    name = str(len(others))
+    others[name] = value
+    return Ext(0, name.encode())
+
+
+def _is_plain_text(value: Any) -> bool:
+    return type(value) is str and value.isascii()  # other text may have surrogates, which UTF-8 lacks
