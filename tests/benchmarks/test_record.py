@@ -28,6 +28,7 @@ def test_results_of_two_machines_never_stand_beside_each_other() -> None:
 
 def test_every_script_takes_part_and_speaks_json() -> None:
     others = {BENCHMARKS / "__main__.py", BENCHMARKS / "gpu.py"}  # the latter is `make gpu`
+    others.add(BENCHMARKS / "before_after.py")  # it needs a second installation
     files = {*BENCHMARKS.glob("*.py"), *BENCHMARKS.glob("peers/*.py")} - others
     scripts = {path for path in files if "def main()" in path.read_text()}
     assert {str(path.relative_to(BENCHMARKS)) for path in scripts} == {one.script for one in RUNNER["BENCHMARKS"]}

@@ -22,7 +22,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
-from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs import differences, doubled_rows
 from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
@@ -61,6 +61,7 @@ class Job:
             lambda: self.is_training,
             lambda: True,
             lambda: True,
+            lambda: False,
         )
         self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
         if is_killed:
@@ -586,6 +587,25 @@ def test_a_warning_lists_the_files_that_several_workers_write(job, monkeypatch, 
             job.train()
             append(name.format(rank), "row\n")
     assert [text.startswith(expected) for text in job.warnings] == [True]
+
+
+@pytest.mark.parametrize("first", ["w0", "w1"])
+def test_a_second_worker_cannot_append_the_same_rows_in_a_scripts_own_loop(job, monkeypatch, first):
+    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)  # it would search the tests' modules
+    with job.worker(first, is_adapted=False):
+        job.train()
+        append("rows", "row\n")
+    with job.worker({"w0": "w1", "w1": "w0"}[first], is_adapted=False) as outputs:
+        job.train()
+        with pytest.raises(OrchError, match=r"same rows to rows: .* run\.once"):
+            append("rows", "row\n")
+        with outputs.for_job():
+            append("rows", "once\n")
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):  # after the script has got its `if run.is_main:`
+        job.train()
+        append("rows", "main\n")
+    assert Path("rows").read_text() == "row\nonce\nmain\n"
 
 
 def test_files_that_all_workers_save_at_every_step_cause_only_one_warning(job, monkeypatch):

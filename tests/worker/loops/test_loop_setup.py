@@ -76,7 +76,7 @@ def test_every_sample_is_read_once_per_epoch(alone):
     model, optimizer = trained(run)
     numbers = TensorDataset(torch.arange(10), torch.zeros(10, 3))
     seen = []
-    for _ in run.epochs(2):
+    for _ in run.epochs(2, loss_per_shard=True):
         for batch in run.batches(numbers, 8):
             for index, x in batch:
                 seen += index.tolist()
@@ -141,7 +141,7 @@ def test_a_sum_reduced_loss_matches_plain_pytorch_when_scaled_by_batch_size_over
     run.prepare(model)
     x, y = data(samples).tensors
     [plain] = torch.autograd.grad(F.mse_loss(model(x), y, reduction="sum"), [model.weight])
-    for _ in run.epochs(2):
+    for _ in run.epochs(2, loss_per_shard=True):
         for batch in run.batches(data(samples), samples):
             for x, y in batch:
                 loss = F.mse_loss(model(x), y, reduction="sum")
@@ -175,7 +175,7 @@ def test_a_pass_that_skips_backward_adds_zeros_to_the_mean_and_an_unused_paramet
     used, unused = nn.Linear(3, 2), nn.Linear(3, 2)
     model = nn.ModuleList([used, unused])
     run.prepare(model)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), SAMPLES):
             total = torch.zeros(2)
             for n, (x, y) in enumerate(batch):
@@ -191,7 +191,7 @@ def test_a_pass_that_skips_backward_adds_zeros_to_the_mean_and_an_unused_paramet
 def test_a_logged_mean_uses_the_last_value_of_each_shard_that_logged_one(alone):
     run = alone()
     model, _ = trained(run)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), SAMPLES):
             for n, (x, _) in enumerate(batch):
                 model(x).sum().backward()
@@ -238,7 +238,7 @@ def test_batchnorm_passes_start_from_the_same_buffers_and_end_with_their_mean(al
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run.prepare(model, optimizer)
     seen = []
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), SAMPLES):
             for x, y in batch:
                 assert model[1].running_mean.eq(0).all()
@@ -286,7 +286,7 @@ def test_a_parameter_outside_any_module_is_trained_and_included_in_the_hash_of_t
     model, scale = torch.nn.Linear(3, 2), torch.nn.Parameter(torch.ones(2))
     optimizer = torch.optim.SGD([*model.parameters(), scale], lr=0.1)
     run.prepare(model, scale, optimizer)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), 8):
             for x, y in batch:
                 F.mse_loss(scale * model(x), y).backward()
@@ -380,7 +380,7 @@ def test_a_script_ends_cleanly_after_breaking_out_of_an_epoch_loop_that_another_
 def test_the_summary_file_has_the_step_and_sample_counts_the_logged_values_and_a_hash_of_the_weights(alone, tmp_path):
     run = alone(summary=tmp_path / "s.json")
     model, optimizer = trained(run)
-    for _ in run.epochs(3):
+    for _ in run.epochs(3, loss_per_shard=True):
         for batch in run.batches(data(20), 8):
             for x, y in batch:
                 loss = F.mse_loss(model(x), y)
@@ -399,7 +399,7 @@ def test_the_summary_file_has_the_step_and_sample_counts_the_logged_values_and_a
 def test_the_summary_has_what_was_evaluated_and_logged_between_epochs(alone, tmp_path):
     run = alone(summary=tmp_path / "s.json")
     model, optimizer = trained(run)
-    for epoch in run.epochs(2):
+    for epoch in run.epochs(2, loss_per_shard=True):
         for batch in run.batches(data(20), 10):
             for x, y in batch:
                 F.mse_loss(model(x), y).backward()
@@ -417,7 +417,7 @@ def test_a_grad_scaler_a_scheduler_and_clipping_behave_as_in_plain_pytorch(alone
     scaler = torch.amp.GradScaler("cpu")
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
     run.prepare(scaler, scheduler)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), 8):
             for x, y in batch:
                 scaler.scale(F.mse_loss(model(x), y)).backward()
@@ -462,7 +462,7 @@ def noted(monkeypatch):
 def test_each_phase_of_a_step_is_recorded_when_it_begins(alone, noted):
     run = alone()
     model, optimizer = trained(run)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(), 8):
             assert noted()[-1].marks[-1][0] == OPTIMIZER
             for x, y in batch:
@@ -732,7 +732,7 @@ def read_by(run, **options):
     """The samples of each epoch, in the order in which they are read."""
     model, optimizer = trained(run)
     numbers, found = TensorDataset(torch.arange(20), torch.zeros(20, 3)), {}
-    for epoch in run.epochs(3, **options):
+    for epoch in run.epochs(3, loss_per_shard=True, **options):
         for batch in run.batches(numbers, 8):
             for index, x in batch:
                 assert index.tolist() == [numbers[i][0] for i in batch_of(run, batch)]
@@ -778,7 +778,7 @@ def test_orch_calls_set_epoch_on_a_custom_sampler_and_still_lets_workers_join_in
     run, found = alone(), []
     model, optimizer = trained(run)
     numbers, sampler = TensorDataset(torch.arange(20), torch.zeros(20, 3)), Backwards()
-    for _ in run.epochs(2):
+    for _ in run.epochs(2, loss_per_shard=True):
         for batch in run.batches(numbers, 8, sampler=sampler):
             for index, x in batch:
                 found += index.tolist()

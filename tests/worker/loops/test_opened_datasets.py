@@ -34,7 +34,7 @@ def _installed(monkeypatch):
 def test_training_and_evaluation_read_each_sample_once_from_a_dataset_that_a_plugin_opens(alone, source):
     run, model, trained = alone(shards=2), torch.nn.Linear(1, 1), []
     run.prepare(model)
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(source, 4):
             for x in batch:
                 model(x[:, None].float()).mean().backward()

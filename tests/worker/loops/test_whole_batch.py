@@ -76,6 +76,7 @@ LOSSES = [  # of the model's output, targets, a mask, the model and the run
     "torch.cdist(h[:, 0], net.weight).mean()",
     "F.triplet_margin_loss(h[:, 0], h[:, 1], h[:, 2])",
     "penalty(h)",
+    "h.square().mean() + 0 * h[4].sum()",  # which raises an error on a part of a shard
     "bags(y, mask, net).square().mean()",
     "weighed(run, mask.sum(), tokens(h, y.masked_fill(~mask, -100)))",
     "weighed(run, CLASS_WEIGHTS[y].sum(), tokens(h, y, weight=CLASS_WEIGHTS))",
@@ -104,6 +105,7 @@ INDIVISIBLE = [
     "h.square().mean().sqrt()",
     "1 - (h.sigmoid() * y[..., None]).sum() / (h.sigmoid().sum() + y.sum())",
     "tokens(h, y) - 0.5 * torch.sum(1 + h - h.exp())",
+    "each_token(h, y).mean(1).topk(5).values.mean()",  # which raises an error on a part of a shard
 ]
 
 
@@ -158,6 +160,98 @@ def test_batch_norm_works_on_each_shard(alone):
     normalized = "F.batch_norm({}, None, None, training=True).tanh().mean()"
     expected = gradient(None, f"sum({normalized.format('half')} for half in h.chunk(2)) / 2")
     assert torch.allclose(gradient(alone(shards=2), normalized.format("h")), expected, atol=1e-6)
+
+
+def test_a_loss_that_works_only_on_a_shard_is_averaged_over_the_shards(alone, capfd):
+    found = gradient(alone(shards=2), "h.view(BATCH // 2, WIDTH, WIDTH).square().mean()")
+    assert torch.allclose(found, gradient(None, "h.square().mean()"), atol=1e-6)
+    assert capfd.readouterr().err.count("has no loss for the whole batch") == 1
+
+
+def test_a_loop_that_cannot_be_tested_ends_the_job_unless_it_declares_its_loss(alone):
+    def train(run, **options):
+        net = initial(nn.Linear(WIDTH, WIDTH))
+        run.prepare(net)
+        for _ in run.epochs(1, **options):
+            for batch in run.batches(TensorDataset(*samples()), BATCH):
+                all(net(x).square().mean().backward() is None for x, _, _ in batch)
+        return net.weight.grad
+
+    with pytest.raises(LoopError, match=r"body cannot be repeated: .* loss_per_shard=True"):
+        train(alone(shards=2))
+    assert torch.allclose(train(alone(shards=2), loss_per_shard=True), gradient(None, "h.square().mean()"), atol=1e-6)
+
+
+def with_second_model(run, update, **options):
+    net, second = initial(nn.Linear(WIDTH, WIDTH)), initial(nn.Linear(WIDTH, WIDTH, bias=False))
+    run.prepare(net)
+    for _ in run.epochs(4, **options):
+        for x, _, _ in run.loader(TensorDataset(*samples()), BATCH // 2):
+            second(net(x)).square().mean().backward()
+            update(second)
+    return run.step
+
+
+def by_optimizer(model):
+    torch.optim.SGD(model.parameters(), lr=0.1).step()
+    model.zero_grad()
+
+
+def through_data(model):
+    model.weight.data -= 0.1 * model.weight.grad
+    model.weight.grad.data.zero_()
+
+
+@pytest.mark.parametrize("loss_per_shard", [False, True])
+@pytest.mark.parametrize("update", [by_optimizer, through_data])
+def test_training_a_model_that_was_not_prepared_ends_the_job(alone, update, loss_per_shard):
+    run = alone(shards=2)
+    with pytest.raises(LoopError, match=r"trains second\.weight, which was not given to run\.prepare"):
+        with_second_model(run, update, loss_per_shard=loss_per_shard)
+    assert run._session.steps.global_step == 1
+
+
+@pytest.mark.parametrize("update", [nn.Module.zero_grad, lambda teacher: teacher.weight.detach().mul_(0.99)])
+def test_a_model_whose_gradient_is_not_used_need_not_be_prepared(alone, update):
+    assert with_second_model(alone(shards=2), update) == 8
+
+
+def test_a_hidden_state_in_a_variable_of_the_loop_is_named(alone):
+    run = alone(shards=2)
+    rnn = initial(nn.LSTM(WIDTH, WIDTH, batch_first=True))
+    run.prepare(rnn)
+
+    def train():
+        states = None
+        for _ in run.epochs(2):
+            for x, _, _ in run.loader(TensorDataset(*samples()), BATCH):
+                output, states = rnn(x, states and [state.detach() for state in states])
+                output.square().mean().backward()
+
+    with pytest.raises(LoopError, match=r'run\.carry\("states"\)'):
+        train()
+
+
+def test_a_hidden_state_that_no_variable_shows_ends_the_job(alone):
+    def remember():
+        output = yield
+        memory = torch.zeros(WIDTH)
+        while True:
+            earlier = memory
+            memory = output.detach().mean((0, 1))
+            output = yield output + earlier
+
+    run, net, memory = alone(shards=2), initial(nn.Linear(WIDTH, WIDTH)), remember()
+    next(memory)
+    run.prepare(net)
+
+    def train():
+        for _ in run.epochs(4, loss_per_shard=True):
+            for x, _, _ in run.loader(TensorDataset(*samples()), BATCH):
+                memory.send(net(x)).square().mean().backward()
+
+    with pytest.raises(LoopError, match=r"an earlier pass had left behind.* run\.carry"):
+        train()
 
 
 # ---------------------------------------------------------------- totals
@@ -252,6 +346,12 @@ def assert_same(found, expected):
 )
 def test_a_total_covers_the_whole_batches(alone, loop, body, result):
     train = script(loop, body, result)
+    assert_same(train(alone(shards=2)), train(Plain()))
+
+
+@pytest.mark.parametrize("loop", ["explicit", "evaluation"])
+def test_a_value_from_the_last_statement_of_a_pass_covers_the_whole_batch(alone, loop):
+    train = script(loop, "doubled = 2 * out.detach()", "doubled")
     assert_same(train(alone(shards=2)), train(Plain()))
 
 

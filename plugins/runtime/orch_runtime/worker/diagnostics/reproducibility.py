@@ -94,14 +94,18 @@ class Reproducibility:
         self._watch = Provenance(self._left, [*tensors_in([data]), *trained], self._restored())
         return self._watch
 
-    def end_pass(self, shard: Shard, gradients: Sequence[Tensor | None]) -> None:
+    def end_pass(self, shard: Shard, gradients: Sequence[Tensor | None]) -> str:
+        """End the checks of a pass. If it has used a tensor from an earlier pass, return a message that names it."""
         watch, self._watch = self._watch, None
+        message = ""
         if watch is not None:
             self._left, used = watch.end(gradients, self._restored())
             if used:
                 self.found = LEFT_BEHIND.format(" and ".join(dict.fromkeys(map(str, used))))
+                message = f"{self.found}. {CARRY}"
         if shard == REHEARSAL_SHARD and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
             self.gradient_checksum = gradient_checksum(gradients)
+        return message
 
     def compare(self, results: Decision) -> None:
         """Compare this joiner's gradient for a shard with the gradient that a member has computed for the same shard.

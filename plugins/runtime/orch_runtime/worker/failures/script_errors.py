@@ -86,7 +86,8 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
     elif is_shape_error and where.shards > 1:
         yield (
             f"orch: a pass sees one of {where.shards} parts of the batch, so take sizes from the "
-            f"samples, as in x.size(0), and not from the batch size"
+            f"samples, as in x.size(0), and not from the batch size. Give a hidden state that passes from batch to "
+            f"batch to run.carry()"
         )
     if "invalid device ordinal" in text:
         yield (

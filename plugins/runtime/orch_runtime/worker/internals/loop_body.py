@@ -20,6 +20,7 @@ import inspect
 import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
 from itertools import islice
@@ -151,6 +152,16 @@ class Body:
         if self.counted and count is not None:
             numbered = dict.fromkeys(self.counters or self.targets, count if self.counters else (count, None))
             self._before = {**self._before, **numbered}
+
+    @contextmanager
+    def starting_with(self, values: Mapping[str, Any]) -> Iterator[None]:
+        """Return a context in which reruns begin as if the previous iteration had left `values` in the variables."""
+        before = self._before
+        self._before = {**before, **{name: value for name, value in values.items() if name in self._loop_carried}}
+        try:
+            yield
+        finally:
+            self._before = before
 
     def for_later(self) -> Body:
         """Return a copy of this object that can rerun the training loop's current iteration at a later time.

@@ -32,7 +32,7 @@ from orch_runtime.worker.variables.object_changes import (
 )
 from orch_runtime.worker.variables.pass_variables import PassVariables, undoable
 from orch_runtime.worker.variables.script_state import TEMPORARY_BYTES
-from orch_runtime.worker.variables.variable_liveness import read_after
+from orch_runtime.worker.variables.variable_liveness import read_after_loop
 from orch_runtime.worker.variables.variable_table import SCALARS, Path, shown
 
 SHAPE = "shape of an unsent value"  # the only key of the dictionary that is sent in place of a value
@@ -165,8 +165,7 @@ class LoopSite:
             return {}
         lasting = start.table.ids.values()
         if body.is_one_pass:
-            end = body.loop.end_lineno or 0, body.loop.end_col_offset or 0
-            accesses = [access for access in read_after(body.frame.f_code, end) if access[0] in self.temporaries]
+            accesses = [one for one in read_after_loop(body.frame.f_code, body.loop) if one[0] in self.temporaries]
             places = later_values.places_in(callers.loop, accesses)
         else:
             changing = (path[1] for path in self.variables.objects.changing)

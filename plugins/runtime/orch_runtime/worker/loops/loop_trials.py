@@ -141,16 +141,10 @@ class Experiment:
 
     # ---------------------------------------------------------------- conclusions
 
-    def test_gradient(self, known: LoopEvidence) -> LoopEvidence:
+    def test_gradient(self, known: LoopEvidence, *, halves: bool) -> LoopEvidence:
         """Return `known` with the findings on the gradient and the values added. `split` is empty if no weights fit."""
-        trial = self._trial([len(self.samples)])
-        try:
-            whole = self._run(trial.whole, has_backward=True)
-        except Untestable:
-            if known.attempts:
-                raise
-            # The script's own pass will show whether these samples are at fault.
-            return replace(known, attempts=known.attempts + 1, is_due=False)
+        trial = self._trial([len(self.samples)], halves=halves)
+        whole = self._run(trial.whole, has_backward=True)
         parts = {part: self._run(part, has_backward=True) for part in trial.selections if part != trial.whole}
         if WEIGHED in _counts(whole) and all(
             _counts(part).get(WEIGHED) == _counts(whole)[WEIGHED] for part in parts.values()
@@ -228,8 +222,11 @@ class Experiment:
             name = shown(path)
             if change[0] == APPEND or not any(other == name or other.startswith(f"{name}[") for other in by_rows):
                 continue
+            body = self.site.body
+            is_variable = path == (self.site.variables.scope, name)
             with suppress(Untestable):
-                again = self._run(selection, has_backward=False, applied={path: change})
+                with body.starting_with({name: change[1]}) if body and is_variable else nullcontext():
+                    again = self._run(selection, has_backward=False, applied={path: change})
                 if math.isclose(again.loss, run.loss, rel_tol=1e-7) or not self._is_repeatable(selection, run):
                     continue
             raise LoopError(HIDDEN_STATE.format(name=name, short=name.rpartition(".")[2], where=self.site.where))

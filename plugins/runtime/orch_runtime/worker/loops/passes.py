@@ -276,7 +276,9 @@ class Passes:
             weights = report.logged_weights.items()
             report.coverage = {name: self._relative(samples) / weight.factor for name, samples in weights}
         steps.carried.end_pass(shard)
-        steps.exactness.end_pass(shard, gradients)
+        whole_batch = self._context.whole_batch
+        if (leftover := steps.exactness.end_pass(shard, gradients)) and whole_batch.is_own_loop and self._shards > 1:
+            raise self._context.guard.wrong(leftover)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
         steps.contributions.end_pass(shard, gradients, report.logged, self._share(shard), weight, report.coverage)
         self.samples_read += len(task.samples)

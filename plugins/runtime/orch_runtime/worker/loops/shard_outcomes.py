@@ -22,8 +22,9 @@ OUTCOME_BYTES = 16 << 20  # of the values of all shards of a batch
 
 NO_RULE = (
     "{name} covers only one shard of the batch, and no sum, mean or concatenation gives its value for the whole batch "
-    "(the loop at {where}): compute it after loss.backward(), from the outputs and labels. If it hands a hidden state "
-    "to the next batch, give it to run.carry()"
+    "(the loop at {where}): compute it after loss.backward() from the outputs and labels, give it to run.log() before "
+    "that call for a mean over the shards, or use --shards 1. If it hands a hidden state to the next batch, give it to "
+    "run.carry()"
 )
 UNSENT = (
     "{name} covers only one shard of the batch, because it is not plain data or the batch's values exceed "

@@ -124,7 +124,7 @@ class TrainingLoader:
             return self._read_outside_of_epochs()
         caller = sys._getframe(1)
         if loader_use.calls_iter(caller):
-            return _StoredIterator(self._begin_loop, self._look())
+            return _StoredIterator(self._begin_loop, self._look(), self.__len__)
         return self._begin_loop(caller)
 
     def _whole_batches(self) -> Iterator[Any]:
@@ -251,7 +251,10 @@ class _StoredIterator:
     `begin_loop` returns the iterator for a loop that the given frame starts. `looks` yields the batches for ``next()``.
     """
 
-    def __init__(self, begin_loop: Callable[[FrameType], Iterator[Any]], looks: Iterator[Any]) -> None:
+    def __init__(
+        self, begin_loop: Callable[[FrameType], Iterator[Any]], looks: Iterator[Any], count: Callable[[], int]
+    ) -> None:
+        self._count = count
         self._begin_loop = begin_loop
         self._batches = looks
         self._is_used = False
@@ -261,6 +264,12 @@ class _StoredIterator:
             self._batches = self._begin_loop(sys._getframe(1))
             self._is_used = True
         return self._batches
+
+    def __len__(self) -> int:
+        return self._count()
+
+    def __bool__(self) -> bool:
+        return True  # a stream has no length
 
     def __next__(self) -> Any:
         self._is_used = True

@@ -34,6 +34,7 @@ from orch_runtime.worker.loops.loop_site import LoopSite, Observation, dtypes_of
 from orch_runtime.worker.loops.loop_trials import FAILURES_TO_STOP, Experiment, LoopTrials, Untestable
 from orch_runtime.worker.loops.shard_message import ShardMessage
 from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values
+from orch_runtime.worker.loops.unprepared_weights import UnpreparedWeights
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.trials import value_merger
 from orch_runtime.worker.trials.evidence import MAX_ATTEMPTS
@@ -75,9 +76,15 @@ DISAGREEMENT = (
     "the workers' trials disagree on how the shards of the loop at {where} combine, so they differ in their data or "
     "settings: run the same script on the same data everywhere"
 )
-UNTESTED = (
-    "orch: the loop at {where} cannot be tested on parts of a shard ({why}), so its loss counts as a loss per shard, "
-    "as under DistributedDataParallel"
+UNTESTABLE = (
+    "no trial can show how the shards of the loop at {where} combine, because {why}: {remedy}, or write "
+    "run.epochs(..., loss_per_shard=True) if the loss is a mean over samples, or is meant to see one shard"
+)
+NO_REPLAY = "its body cannot be repeated", "use a `for` statement that would be valid over run.loader()"
+NO_MEMORY = "a part of a shard raises an error, and two shards do not fit into memory", "use more --shards"
+NEEDS_SHARD = (
+    "orch: the loop at {where} works on a shard, but raises {error} on two. So it has no loss for the whole batch, and "
+    "orch averages the shards, as DistributedDataParallel does"
 )
 
 
@@ -106,7 +113,10 @@ class WholeBatch:
         self._data: Any = None
         self._is_in_backward = False
         self._renamed: set[str] = set()  # the logged values that have had a warning
-        self._notice = ""  # for the next backward pass: a loop without one has no loss to speak of
+        self._site: LoopSite | None = None  # of the present trial or pass
+        self._unprepared = UnpreparedWeights(trials.prepared)
+        # For the next backward pass, because a loop without one has no loss to speak of:
+        self._notice = self._obstacle = ""
 
     @property
     def is_wanted(self) -> bool:
@@ -163,8 +173,8 @@ class WholeBatch:
         """Test the batch at the sample offset `start`. Raises LoopError if its shards cannot give its gradient."""
         steps = self._steps
         known = self.findings[site.name]
-        share = -(-steps.cursor.size // self._parts)
-        task = replace(loader.task(start, 1, WHOLE), chosen=tuple(range(max(2, min(share, TRIAL_SAMPLES)))))
+        task = loader.task(start, 1, WHOLE)
+        self._site = site
         found = self._test(site, loader, task, known)
         is_new_run = known.run != self._run
         if known.trials and is_new_run and (found.failures or known.is_per_shard):  # the script may have been edited
@@ -178,20 +188,36 @@ class WholeBatch:
         self._tried = steps.next_step, replace(found, run=self._run)
 
     def _test(self, site: LoopSite, loader: Loader, task: ShardSamples, known: LoopEvidence) -> LoopEvidence:
+        """Return `known` with the findings on the first samples of the batch `task`.
+
+        A few samples are cheap, but a loss may need more, for example to pick the hardest ones. Two whole shards are
+        then compared with their sum.
+        """
         inconclusive = replace(known, attempts=known.attempts + 1, is_due=False)
-        why = "its body cannot be repeated"
-        try:
-            if site.replay is not None and site.can_replay():
-                return self.trials.experiment(site, loader, task, self.limit_bytes).test_gradient(known)
-        except torch.OutOfMemoryError:
+        if site.replay is None or not site.can_replay():
+            self._obstacle = UNTESTABLE.format(where=site.where, why=NO_REPLAY[0], remedy=NO_REPLAY[1])
             return inconclusive
-        except Untestable as error:
-            self._guard.check()
-            if known.trials or not error.args:
+        size = self._steps.cursor.size
+        share = -(-size // self._parts)
+        cause = ""
+        for count, halves in ((max(2, min(share, TRIAL_SAMPLES)), False), (min(size, 2 * share), True)):
+            chosen = replace(task, chosen=tuple(range(count)))
+            try:
+                experiment = self.trials.experiment(site, loader, chosen, self.limit_bytes)
+                return experiment.test_gradient(known, halves=halves)
+            except torch.OutOfMemoryError:
+                if halves and known.attempts and not known.trials:
+                    self._obstacle = UNTESTABLE.format(where=site.where, why=NO_MEMORY[0], remedy=NO_MEMORY[1])
                 return inconclusive
-            why = f"that raises {error.args[0]!r}"
-        if self._steps.is_first and not self._steps.carried.names and not known.is_per_shard:
-            self._notice = UNTESTED.format(where=site.where, why=why[:200])
+            except Untestable as error:
+                self._guard.check()
+                if not error.args or known.is_per_shard:
+                    return inconclusive
+                cause = repr(error.args[0])
+        if known.trials or not known.attempts:  # the script's own pass will show whether these samples are at fault
+            return inconclusive
+        if self._steps.is_first and not self._steps.carried.names:
+            self._notice = NEEDS_SHARD.format(where=site.where, error=cause[:200])
         return replace(inconclusive, is_per_shard=True)
 
     def _refusal(self, site: LoopSite, known: LoopEvidence, found: LoopEvidence) -> str:
@@ -206,6 +232,7 @@ class WholeBatch:
     def begin_pass(self, site: LoopSite, data: Any) -> None:
         """Note that the script is about to compute the loss of `data`."""
         self._evidence = self._known(site)
+        self._site = site
         self._data = data
         if (report := self.trials.current_pass.report) is not None:
             report.is_added = self._evidence.split[0] == SUM
@@ -218,6 +245,10 @@ class WholeBatch:
         if report is None or not is_in_pass or self._is_in_backward:  # reentrant checkpointing nests the calls
             run()
             return
+        if isinstance(loss, Tensor) and self._site is not None:
+            self._obstacle = self._obstacle or self._unprepared.find_fault(self._site, self._steps.global_step, loss)
+        if self._obstacle:
+            raise self._guard.wrong(self._obstacle)
         if isinstance(loss, Tensor) and trial is not None:
             pass_weights.read_loss(report, loss, trial.data, None)
             trial.is_half |= loss.itemsize < 4
@@ -383,7 +414,8 @@ class WholeBatch:
         `is_own` says that the values in `places` come from a counted pass. The result puts the merged values into
         other places, for an iteration that has yet to run.
         """
-        self._tried = self._data = None
+        self._tried = self._data = self._site = None
+        self._obstacle = ""
         self.findings.has_trained = True
         if not self._steps.work.outcomes:
             return lambda places: None

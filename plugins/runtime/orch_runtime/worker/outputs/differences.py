@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.own_code import is_installed_file, is_orch_module
+from orch_runtime.worker.outputs.doubled_rows import tells_workers_apart
 from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
@@ -83,8 +84,8 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
     """Yield warnings about output that may be duplicated because the script writes it on several workers.
 
     Most of the warnings are only for scripts that train through a framework. A script that calls orch directly is
-    designed to run on every worker. It gets a warning only if it also uses `dist.get_rank()`, which cannot tell orch's
-    workers apart.
+    designed to run on every worker. It gets one for a log that all workers keep open, or if it uses `dist.get_rank()`,
+    which cannot tell orch's workers apart.
     """
     writers = {path: _writers(record, path) for path in record.paths(Use.DIRECT)}
     shared = [path for path, slots in writers.items() if len(slots) > 1]
@@ -95,7 +96,7 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
             f"There is no process group, so a test like that in {test} is true "
             f"on every worker: ask the framework or `run.is_main`, or use `orch torchrun`"
         )
-    elif record.is_adapted and (logs := [path for path in shared if Use.LOG in record.use_of(path)]):
+    elif logs := [path for path in shared if _may_be_doubled(record, path)]:
         yield f"several workers write {listed(logs)}, so lines may be there twice: write only on the main process"
     copies = {
         copy
@@ -110,6 +111,12 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
             f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have each "
             f"sample several times: use only those of rank 0, or use `orch torchrun`"
         )
+
+
+def _may_be_doubled(record: OutputRecord, path: str) -> bool:
+    """Return whether a file that several workers write is a log that `doubled_rows.py` does not protect."""
+    use = record.use_of(path)
+    return Use.LOG in use and (record.is_adapted or (Use.HELD in use and not tells_workers_apart()))
 
 
 def split_output_folders(

@@ -17,7 +17,7 @@ from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.local.subprocess_backups import SubprocessBackups
 from orch_runtime.local.unfinished_save import UnfinishedSave
-from orch_runtime.worker.outputs import contested_paths, differences, old_stops
+from orch_runtime.worker.outputs import contested_paths, differences, doubled_rows, old_stops
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
@@ -504,6 +504,9 @@ class ScriptOutputs:
                 self._once.note_append(path)
             self._subprocesses.observe(event)
             self._training.observe(event, is_script=is_script)
+            is_row = is_script and event.operation is Operation.APPEND and not event.is_descriptor
+            if is_row and Use.DIRECT in self._training.manner and not self._position.is_in_pass():
+                doubled_rows.check_append(self._record, path, is_resumed=bool(self._setting.spec.resume))
         if is_script:
             self._last_event = event
         if event.operation in OPENS and is_script and not event.is_descriptor:

@@ -27,6 +27,7 @@ class ScriptPosition:
     is_training: Callable[[], bool]
     continues_job: Callable[[], bool]  # the worker will get a state of the job, and does not begin at step 0
     has_restored: Callable[[], bool]  # it has begun from a checkpoint or at step 0, and not beside other members
+    is_in_pass: Callable[[], bool]
 
 
 class TrainingWrites:

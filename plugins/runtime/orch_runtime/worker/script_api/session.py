@@ -137,6 +137,7 @@ class Session:
             continues_job=lambda: self.step > 0,
             is_training=lambda: self.loops.position.in_epochs,
             has_restored=lambda: self.steps.has_restored,
+            is_in_pass=lambda: self.loops.context.current_pass.report is not None,
         )
         self.outputs: ScriptOutputs = ScriptOutputs(setting, position, result_warnings.warn, bridge.restart)
         self.reporter = Reporter(

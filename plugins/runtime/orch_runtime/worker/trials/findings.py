@@ -21,7 +21,7 @@ class LoopEvidence(Evidence):
         failures: The trials in a row that have contradicted the earlier ones.
         further_trials: The trials of a single shard, which look only at its values.
         is_weighed: Whether the loop calls ``run.weigh``.
-        is_per_shard: Whether the loss is taken to be that of a shard: the script has said so, or cannot be tested.
+        is_per_shard: Whether the loss is taken to be that of a shard: the script says so, or fails on more.
         verified: For an evaluation, the values whose merging has been compared with an undivided one.
         is_undivided: Whether every worker must run the whole evaluation, because some value cannot be merged.
         run: The run of the job, and the version of its code, that has made the latest trial.

@@ -32,16 +32,23 @@ def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[
 
 @functools.cache
 def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
-    return read_after(function, _position(code, instruction))
+    at = _position(code, instruction)
+    return _read_after(function, at, at)
+
+
+def read_after_loop(function: CodeType, loop: ast.For) -> frozenset[Access]:
+    """Return what `function` may still read once `loop` has ended. See :func:`read_later`."""
+    line, column = _end(loop)
+    return _read_after(function, (line, column), (line, column + 1))  # the loop's last statement has run, too
 
 
 @functools.cache
-def read_after(function: CodeType, after: Position) -> frozenset[Access]:
-    """Return what `function` may still read once it has passed the source position `after`. See :func:`read_later`."""
+def _read_after(function: CodeType, at: Position, after: Position) -> frozenset[Access]:
+    """Return what `function` may read past the position `after`, and in later iterations of the loops around `at`."""
     scope = scope_of(function)
     if scope is None:
         return frozenset((name,) for name in (*function.co_varnames, *function.co_cellvars))
-    accesses = {*_reads(scope.body, after, set()), *_read_by_functions(scope), *_read_by_outer_loops(scope, after)}
+    accesses = {*_reads(scope.body, after, set()), *_read_by_functions(scope), *_read_by_outer_loops(scope, at)}
     if any(_reads_by_name(node) and _end(node) > after for node in ast.walk(scope)):
         accesses |= {(name,) for name in _stored(scope)}
     return frozenset(accesses)
@@ -61,8 +68,9 @@ def _unread_variables(code: CodeType, instruction: int) -> frozenset[str]:
         return frozenset()
     at = _position(code, instruction)
     loops = _loops_around(scope, at)
-    is_at_header = bool(loops) and isinstance(loops[-1], ast.For) and at <= _end(loops[-1].iter)
-    read = {*read_after(code, _end(loops[-1]) if is_at_header else at), *_reads(loops[:1], (0, 0), set())}
+    header = loops[-1] if loops and isinstance(loops[-1], ast.For) and at <= _end(loops[-1].iter) else None
+    later = _read_after(code, at, at) if header is None else read_after_loop(code, header)
+    read = {*later, *_reads(loops[:1], (0, 0), set())}
     read.update(access for loop in loops[1:] for access in _reads([loop], (0, 0), set()))
     return frozenset(_stored(scope) - {access[0] for access in read})
 
@@ -121,14 +129,13 @@ def _read_by_functions(scope: ast.AST) -> Iterator[Access]:
 
 
 def _read_by_outer_loops(scope: ast.AST, at: Position) -> Iterator[Access]:
-    """Yield the variables that enclosing loops, such as the epoch loop, read at the start of their next iteration.
+    """Yield the variables that enclosing loops, such as the epoch loop, read in their next iteration.
 
-    `at` is a source position in the innermost loop. For each outer loop, only its condition and the statements that
-    precede the inner loop are searched.
+    `at` is a source position in the innermost loop. A variable that the iteration assigns first is left out.
     """
     for loop in _loops_around(scope, at)[:-1]:
         test = [loop.test] if isinstance(loop, ast.While) else []
-        yield from _reads([*test, *(statement for statement in loop.body if _end(statement) < at)], (0, 0), set())
+        yield from _reads([*test, *loop.body], (0, 0), set())
 
 
 def _reads_by_name(node: ast.AST) -> bool:
