@@ -167,12 +167,15 @@ def test_looking_at_batches_within_the_epochs_does_not_change_the_result(alone):
     model, optimizer = prepared(run)
     loader = run.loader(DATA, batch_size=4)
 
+    lengths = []
+
     def train_and_look():
         seen = []
         for _ in run.epochs(2):
             kept = iter(loader)
             seen += [next(kept), next(kept)]
             stored = iter(loader)
+            lengths.append(len(stored))
             for x in stored:
                 optimizer.zero_grad()
                 model(x).mean().backward()
@@ -181,6 +184,7 @@ def test_looking_at_batches_within_the_epochs_does_not_change_the_result(alone):
         return [batch.flatten().tolist() for batch in seen]
 
     assert train_and_look() == [[0, 1, 2, 3], [4, 5, 6, 7], *[[0, 1, 2, 3]] * 3] * 2
+    assert lengths == [3, 3]
     assert run._session.steps.ending.finished().weights_sha256 == expected
 
 

@@ -258,7 +258,7 @@ def test_a_hidden_state_that_no_variable_shows_ends_the_job(alone):
 
 SCRIPT = """
 import io, torch, tqdm
-from collections import defaultdict
+from collections import Counter, defaultdict
 from types import SimpleNamespace
 from torch.utils.data import TensorDataset
 class Meter:
@@ -272,6 +272,7 @@ def train(run):
     {setup}
     for _ in run.epochs(3):
         total, seen, stats, meters = 0, [], SimpleNamespace(total=0), defaultdict(Meter)
+        rows, classes = set(), Counter()
 {loop}
         results.append({result})
     return results
@@ -338,6 +339,8 @@ def assert_same(found, expected):
         ("seen.extend(y.tolist())", "seen"),
         ("seen.append(out.detach())", "torch.cat(seen)"),
         ("stats.total += torch.sum(x)", "stats.total"),
+        ("rows |= {*x[:, 0].tolist()}", "sorted(rows)"),
+        ("classes.update(y.tolist())", "sorted(classes.items())"),
         ("total += 1; seen.append(i)", "[total, seen]"),
         ("meters['loss'].update(loss.item(), len(x))", "[meters['loss'].sum, meters['loss'].count]"),
         ("total += len(x)", "run.sum(total)"),

@@ -173,6 +173,8 @@ def _combine(rule: str, parts: Parts) -> Any:
         return torch.cat([*values]) if isinstance(first, Tensor) else np.concatenate(values)
     if rule == CONCATENATE_COLUMNS:
         return torch.cat([*values], dim=1)
+    if rule == ADD and isinstance(first, set):
+        return first.union(*values)
     if rule.startswith(MEAN):
         return _mean(values, [counts[rule.removeprefix(MEAN)] for counts in parts.counts])
     if not all(isinstance(value, _NUMBERS) and _shape(value) == _shape(first) for value in values):
