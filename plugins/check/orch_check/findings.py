@@ -67,12 +67,12 @@ def shard_finding(comparison: Comparison, job: Trace, *, lossy: bool, ranks: int
         remedy = f"Use GroupNorm or LayerNorm, or fix the number with `orch run --shards N` and add {ACCEPT}."
     else:
         cause = (
-            "The loss is not a mean over independent samples: it compares the samples of a batch (contrastive losses), "
-            "is a sum, or is a mean over tokens or class weights. Other causes are local optimizer steps (DiLoCo), a "
-            "private random generator, and data in another order (streams)."
+            "The loss is one per shard, but compares the samples of a batch (contrastive losses), is a sum, or is a "
+            "mean over tokens. Other causes are local optimizer steps (DiLoCo), a private random generator, and data "
+            "in another order (streams)."
         )
         remedy = (
-            "Use a mean over samples, and run.weigh(count) for a mean over anything else. A loss that needs the whole "
+            "Without loss_per_shard=True, orch finds the weights of sums and means. A loss that needs the whole "
             f"batch needs `orch run --shards 1`. If the dependence is intended, fix --shards and add {ACCEPT}."
         )
     return Finding("shards", cause, remedy, comparison.differences)
@@ -124,18 +124,10 @@ def recovery_finding(kind: Disturbance, comparison: Comparison, job: Outcome, *,
     elif not comparison.differences:
         cause = "The output above shows the error."
         remedy = f"Use {TORCHRUN}." if FRAMEWORK in main.facts else ""
-    elif FRAMEWORK in main.facts:
-        cause = f"{NEW_WORKER[kind]} lacks state that orch cannot transfer, such as an iterator or a library's object."
-        remedy = f"If the state is your own, keep it in numbers, tensors, lists or dicts.{_or_torchrun(main)}"
     else:
-        cause = (
-            f"{NEW_WORKER[kind]} lacks some state of the script: a counter, a total or another object that is not "
-            "kept, or a private random generator, which begins again."
-        )
-        remedy = (
-            'Use run.step instead of a counter, or name it with run.keep("name"); give objects to run.prepare or '
-            "run.keep. Draw from run.generator or the global generators, which orch seeds for each step."
-        )
+        cause = f"{NEW_WORKER[kind]} lacks state that orch cannot transfer, such as an iterator or a library's object."
+        way_out = _or_torchrun(main) if FRAMEWORK in main.facts else ""
+        remedy = f"If the state is your own, keep it in numbers, tensors, lists or dicts.{way_out}"
     if lossy:
         cause += " The strategy of --sync may also have lost state with the worker: check again without it."
     if job.failure:

@@ -107,8 +107,8 @@ def test_without_a_safe_sandbox_a_stop_and_a_resume_are_verified_but_the_scripts
 
 
 @pytest.mark.live
-def test_a_contrastive_loss_and_an_unkept_counter_are_found_and_only_the_first_can_be_accepted(check):
-    report = check("--steps", "10", ACCEPT, LOOP, "contrastive", "counter", "noise")
+def test_a_contrastive_loss_and_a_lost_iterator_are_found_and_only_the_first_can_be_accepted(check):
+    report = check("--steps", "10", ACCEPT, LOOP, "contrastive", "iterator", "noise")
     assert result(report) == (1, ["kill", "shards"])
     kill, shards = report["findings"]
     assert (kill["accepted"], shards["accepted"]) == (False, True)
@@ -133,10 +133,8 @@ def test_saves_that_a_kill_prevents_are_found_and_other_files_are_not_blamed(che
     [
         ("contrastive", ["shards"], "contrastive"),
         ("batch-norm", ["shards"], "BatchNorm"),
-        ("logged-sum", ["shards"], "logged value"),
-        ("counter", ["kill"], "counter"),
-        ("counter short", ["kill"], "counter"),
-        ("generator", ["kill"], "private random generator"),
+        ("iterator", ["kill"], "iterator"),
+        ("iterator short", ["kill"], "iterator"),
         ("saves refuses", ["kill"], "set-up"),
     ],
 )
@@ -159,7 +157,7 @@ def test_workers_that_disagree_without_a_kill_do_not_pass(check):
 @pytest.mark.parametrize(
     ("options", "switches"),
     [
-        ("", "counter kept"),
+        ("", "counter generator logged-sum"),
         ("", "short"),
         ("", "break"),
         ("--sync paramserver --seed 3 --shards 3", ""),

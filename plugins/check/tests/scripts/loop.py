@@ -21,20 +21,19 @@ model = torch.nn.Sequential(
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 run.prepare(model, optimizer)
-if has("kept"):
-    run.keep("count")
+numbers = (number for number in range(1, 1000))
 private = np.random.default_rng(None if has("unseeded") else 0)
 count = 0
 if has("refuses") and os.path.exists("step-5.pt"):
     raise FileExistsError("the output folder is not empty")
 if has("saves"):
     Path(f"{time.time()}-{os.getpid()}.log").write_text(time.ctime())
-for _ in run.epochs(1 if has("short") else 5):
+for _ in run.epochs(1 if has("short") else 5, loss_per_shard=has("contrastive")):
     for x, y in run.loader(data, batch_size=16, shuffle=True):
         optimizer.zero_grad()
         out = model(x + 0.05 * torch.randn_like(x) if has("noise") else x)
         loss = F.cross_entropy(out @ y.T, torch.arange(len(x))) if has("contrastive") else F.mse_loss(out, y)
-        if has("counter"):
+        if has("counter") or has("iterator"):
             loss = loss * min(1.0, (count + 1) / 20)
         if has("logged-sum"):
             run.log(positive=(out > 0).sum())
@@ -43,7 +42,7 @@ for _ in run.epochs(1 if has("short") else 5):
         if has("generator"):
             model[0].weight.grad += 0.01 * torch.from_numpy(private.standard_normal((16, 8))).float()
         optimizer.step()
-        count += 1
+        count = next(numbers) if has("iterator") else count + 1
         if has("saves") and run.step >= 5:
             run.save(f"step-{run.step}.pt", [model.state_dict(), optimizer.state_dict(), time.time()])
             if has("main-only") and run.is_main:
