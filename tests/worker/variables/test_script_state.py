@@ -3,6 +3,8 @@
 import copy
 from types import SimpleNamespace
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
 
@@ -25,13 +27,30 @@ SCRIPTS = {
     "object of the set-up": (f"{METERS}; item = meters['a']", "for item in meters.values(): item.total += 1", "meters"),
     "row of a list": ("item = {'n': 0}; rows = [item]", "item['n'] += 1; rows.append(item := {'n': 5})", "rows"),
     "parted names": ("item = old = {'n': 0, 'm': 0}", "item = {**item}; item['n'] += 1; old['m'] += 2", "item, old"),
+    "table of totals": (
+        "item = Meter(_data=pd.DataFrame(0.0, ['loss'], ['total', 'count'])); same = item._data",
+        "item._data.loc['loss'] += [0.1, 1]",
+        "same.to_dict(), item._data is same",
+    ),
+    "growing table": (
+        "item = pd.DataFrame(columns=['epoch', 'at', 'loss'])",
+        "item.loc[len(item)] = [len(item), pd.Timestamp(2020, 1, 1), 1 / 3]",
+        "item.to_csv(), [*map(str, item.dtypes)]",
+    ),
+    "replaced table": (
+        "item = pd.DataFrame()",
+        "item = pd.concat([item, pd.DataFrame({('a', 'b'): [np.float32(0.1)] * 200, ('a', 'c'): None})])",
+        "item.to_csv(), [*map(str, item.dtypes)]",
+    ),
+    "series": ("item = pd.Series(0, ['a', 'b'])", "item['a'] += 1", "item.to_dict(), item.name"),
 }
 
 
 def started(setup):
     torch.manual_seed(0)
     net = torch.nn.Sequential(torch.nn.Linear(2, 2)).requires_grad_(False)
-    variables = {"item": None, "net": net, "Meter": SimpleNamespace, "deepcopy": copy.deepcopy}
+    variables = {"item": None, "net": net, "Meter": SimpleNamespace, "deepcopy": copy.deepcopy, "np": np, "pd": pd}
+    variables["torch"] = torch
     exec(setup, variables)
     state = ScriptState(ScriptObjects({"script": variables}))
     state.begin()
@@ -54,3 +73,19 @@ def test_an_object_shared_by_several_variables_is_restored_for_all_of_them(case,
             state.load_state_dict(decode(sent))
             state.report_losses(pytest.fail)
         assert eval(result, variables) == eval(result, plain)
+
+
+@pytest.mark.parametrize(
+    "mapped",
+    ["np.memmap(PATH)", "torch.from_numpy(np.memmap(PATH))[1:]", "torch.from_file(PATH, True, 8, dtype=torch.uint8)"],
+)
+def test_a_mapped_file_that_another_program_changes_is_no_part_of_the_state(tmp_path, mapped):
+    (path := tmp_path / "labels").write_bytes(bytes(8))
+    variables, state = started(
+        f"item = ({mapped.replace('PATH', repr(str(path)))},); own = torch.from_numpy(np.zeros(2))"
+    )
+    with path.open("r+b") as file:
+        file.write(b"\1" * 8)
+    variables["own"] += 1
+    assert variables["item"][0].all()
+    assert [*state.state_dict()["changes"]] == [("script", "own")]

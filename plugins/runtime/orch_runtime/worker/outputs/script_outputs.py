@@ -542,4 +542,5 @@ class ScriptOutputs:
         ):
             self._warn(
                 f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
+                + ("" if self._record.is_adapted else ": name the folder after run.name or run.started_at")
             )

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from orch_runtime.worker.state.prepared import EarlierPart
 from orch_runtime.worker.variables import object_changes
 from orch_runtime.worker.variables.dormant_containers import DormantContainers, QuickSnapshot
+from orch_runtime.worker.variables.mapped_files import is_in_file
 from orch_runtime.worker.variables.nested_items import NestedItems, relink
 from orch_runtime.worker.variables.object_changes import (
     BIND,
@@ -305,6 +306,8 @@ def fingerprint_of(entry: Entry) -> Any:
 
 def _summary(value: Any) -> Any:
     """Return a fingerprint of a number, tensor, array or collection. A large value is read only in part."""
+    if isinstance(value, Tensor | np.ndarray) and is_in_file(value):
+        return value.shape
     if isinstance(value, Tensor):  # a change through `.data` does not count as a version
         return value.shape, object_changes.version_of(value), checksum(value, sampled=value.numel() > COPIED_BYTES)
     if isinstance(value, np.ndarray):

@@ -32,6 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from orch_runtime.worker.sharded import fsdp_state
 from orch_runtime.worker.user_code.script_code import is_own, package_of, script_frames
+from orch_runtime.worker.variables.data_frames import WATCHED_CELLS, FrameContents, is_data_frame
 from orch_runtime.worker.variables.object_filter import ObjectFilter
 from orch_runtime.worker.variables.variable_holders import (
     GeneratorState,
@@ -273,9 +274,11 @@ class _Walk:
             self._module(path, value)
         elif isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
-            self.table.holders[path] = state = GeneratorState(value)
-            for name, packed in state.items():
-                self.visit((*path, name), packed)
+            self._view(path, GeneratorState(value))
+        elif is_data_frame(value):
+            entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
+            if self._complete or value.size <= WATCHED_CELLS:
+                self._view(path, FrameContents(value))
         elif _is_optimizer_or_scheduler(kind) and self._filter.is_prepared(value):
             entries[path] = Entry(Kind.OPAQUE, value)
         elif isinstance(value, torch.optim.Optimizer) and self._objects.opens_optimizers:
@@ -287,6 +290,11 @@ class _Walk:
             self._attributes(path, value)
         elif is_own(kind) or not _is_private(path[:-1] if isinstance(value, Iterator) else path):
             entries[path] = Entry(Kind.OPAQUE, value)  # libraries keep handles and caches in private attributes
+
+    def _view(self, path: Path, view: FrameContents | GeneratorState) -> None:
+        self.table.holders[path] = view
+        for name, packed in view.items():
+            self.visit((*path, name), packed)
 
     def _items(self, path: Path, holder: Any, items: Iterable[tuple[Any, Any]]) -> None:
         self.table.holders[path] = holder
