@@ -264,17 +264,19 @@ from torch.utils.data import TensorDataset
 class Meter:
     def __init__(self): self.sum = self.count = 0
     def update(self, value, count): self.sum += value * count; self.count += count
-def train(run):
+def train(run, after_epoch=int):
     net, data = torch.nn.Linear(2, 2), TensorDataset(torch.arange(24.0).view(12, 2), torch.arange(12) % 3 % 2)
     torch.nn.init.eye_(net.weight), torch.nn.init.zeros_(net.bias)
     run.prepare(net)
     results = []
     {setup}
-    for _ in run.epochs(3):
+    for _ in run.epochs({epochs}):
         total, seen, stats, meters = 0, [], SimpleNamespace(total=0), defaultdict(Meter)
         rows, classes = set(), Counter()
 {loop}
         results.append({result})
+        {then}
+        after_epoch()
     return results
 """
 FORWARD = "out = net(x); loss = out.square().mean()"
@@ -293,6 +295,7 @@ LOOPS = {
         f"for i, (x, y) in enumerate(run.evaluate(data, 3)):\n    {FORWARD}\n    BODY"
     ),
 }
+RESET = "if run.is_main: lasting = 0"
 METRIC = "import torchmetrics; f1 = torchmetrics.F1Score('multiclass', num_classes=2, average='macro')"
 
 
@@ -313,9 +316,9 @@ class Plain:
         return ([batch] for batch in DataLoader(data, size, shuffle))
 
 
-def script(loop, body, result, setup="pass"):
+def script(loop, body, result, setup="pass", *, then="pass", epochs=3):
     loop = textwrap.indent(LOOPS[loop].replace("BODY", body), " " * 8)
-    text = SCRIPT.format(loop=loop, result=result, setup=setup)
+    text = SCRIPT.format(loop=loop, result=result, setup=setup, then=then, epochs=epochs)
     module = ModuleType(f"script_{zlib.crc32(text.encode())}")
     name = module.__file__ = f"/nowhere/{module.__name__}.py"
     sys.modules[module.__name__] = module
@@ -383,6 +386,52 @@ def test_every_worker_gets_the_totals_and_a_sum_counts_them_once(loop):
     job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
     job.finish()
     assert [worker.history for worker in job.workers.values()] == [[[276, 276, 2]] * 3] * 2
+
+
+def test_a_joiner_undoes_a_change_that_only_a_trial_reveals():
+    setup = "import numpy; counts = numpy.zeros(2000)"
+    train = script("before backward", "numpy.add.at(counts, y.numpy(), 1)", "counts[:2].tolist()", setup, epochs=4)
+
+    def with_joiner(run, happened):
+        run._session.loops._is_alone = False  # so that it tracks its variables, although it has no coordinator
+        return train(run, after_epoch=lambda: happened("epoch", run))
+
+    def happened(job, what, run):
+        if run.step == 4 and run.is_main:  # after the first three steps, which have trials
+            job.add_and_wait("w2.1")
+
+    job = Job(["w0.1", "w1.1"], script=with_joiner, happened=happened)
+    job.finish()
+    assert [worker.history[-1] for worker in job.workers.values()] == [[32, 16]] * 3
+
+
+@pytest.mark.parametrize("loop", ["before backward", "explicit"])
+def test_a_total_that_only_one_worker_resets_is_refused(loop):
+    train = script(loop, "lasting += loss.item()", "lasting + 0", "lasting = 0.0", then=RESET)
+    job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
+    with pytest.raises(LoopError, match="lasting differs between the workers"):
+        job.finish()
+
+
+def test_an_evaluation_adds_to_each_workers_own_total():
+    train = script("evaluation", "lasting += len(x)", "lasting", "lasting = 0", then=RESET)
+    job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
+    job.finish()
+    assert [worker.history for worker in job.workers.values()] == [[12, 12, 12], [12, 24, 36]]
+
+
+def test_the_trial_of_a_batch_that_a_break_has_left_does_not_count_for_the_next_loop(alone):
+    run, net = alone(shards=2), initial(nn.Linear(WIDTH, WIDTH))
+    run.prepare(net)
+    loader = run.loader(TensorDataset(*samples()), BATCH)
+    for _ in run.epochs(1):
+        for x, y, _ in loader:
+            if not run._session.loops.context.current_pass.is_in_trial:
+                break
+            tokens(net(x), y).backward()
+        for x, y, _ in loader:
+            tokens(net(x), y, reduction="sum").backward()
+    assert torch.allclose(net.weight.grad, gradient(None, "tokens(h, y, reduction='sum')"), atol=1e-4)
 
 
 def test_logged_values_are_those_of_the_whole_batch_or_get_another_name(alone, capfd):

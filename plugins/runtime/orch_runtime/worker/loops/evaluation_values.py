@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.loops.loop_site import NOTHING, SHAPE, LoopSite, Observation, dtypes_of, unsent_names
 from orch_runtime.worker.loops.shard_message import ShardMessage
+from orch_runtime.worker.loops.shard_outcomes import differing_starts, starts_of
 from orch_runtime.worker.loops.whole_batch import WholeBatch
 from orch_runtime.worker.trials import merge_rules, outcomes, value_merger
 from orch_runtime.worker.trials.constant_randomness import EXACT
@@ -58,7 +59,9 @@ class EvaluationValues:
         unsent = {shown(path): {SHAPE: None} for path in observed.created}  # which keeps the evaluation undivided
         results = {**observed.outcome.results, **unsent}
         outcome = replace(observed.outcome, results=results) if results or observed.outcome.changes else None
-        self._whole_batch.send(shard, ShardMessage(self._whole_batch.parts_of(outcome, 1), dtypes_of(observed.places)))
+        message = ShardMessage(self._whole_batch.parts_of(outcome, 1), dtypes_of(observed.places))
+        message.starts = starts_of(observed.outcome.changes, self.site.variables.start)
+        self._whole_batch.send(shard, message)
 
     def _observe(self, limit_bytes: int) -> Observation:
         assert self.site.body is not None
@@ -73,6 +76,8 @@ class EvaluationValues:
         self._findings.has_merged = True
         evidence = self._findings[self.site.name]
         if any(unsent_names(part) or not _names(part) <= {*evidence.verified} for part in parts):
+            return False
+        if differing_starts(message.starts for message in messages):
             return False
         objects = self.site.variables.objects
         objects.changing.update(path for part in parts for path in part.changes)

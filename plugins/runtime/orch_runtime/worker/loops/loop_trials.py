@@ -289,7 +289,7 @@ class Experiment:
         finally:
             host.running = None
             start.restore({*seen[0].changed, *site.variables.changes_since(start)})
-        site.variables.objects.changing |= seen[0].changed.keys()
+        site.variables.objects.changing.update(seen[0].changed)
         self._is_half |= running.is_half
         return _outcome(seen[0], report, running)
 

@@ -25,6 +25,7 @@ class MergedPasses(Passes):
     def in_loop(self, site: LoopSite) -> Self:
         self.site = site
         self._whole_batch = self._context.whole_batch
+        self._whole_batch.begin_batch()
         self._earlier_totals = dict(self._steps.epoch.totals.rows)
         return self
 
@@ -75,7 +76,7 @@ class MergedPasses(Passes):
 
     def _send_values(self, task: ShardSamples) -> None:
         self._undo()
-        self._whole_batch.end_pass(self.site, self.observed, self._loader, task)
+        self._whole_batch.end_pass(self.site, self.observed, self._loader, task, is_first=not self._bounds[task.shard])
 
     def merge(self, places: Mapping[str, Place], *, is_own: bool) -> Callable[[Mapping[str, Place]], None]:
         """Give the script the batch's values, once the step is applied. See :meth:`WholeBatch.merge`."""

@@ -29,7 +29,8 @@ class ShardMessage:
         parts: The pass's outcome. A worker with several processes has one for each slice.
         dtypes: The names of the types of the results that are tensors without dimensions.
         created: The blueprints of the objects that the pass has created.
-        evidence: In the first shard's message, the fields of the loop's findings that this step's trial has changed.
+        starts: For each number that the pass has changed, about the value that it had before.
+        evidence: The fields of the loop's findings that this step's trial has changed. Only one shard sends them.
         weighting: After such a trial, a checksum of the way in which the shard's gradient is weighted.
         has_trial: Whether this shard has had a trial of its own.
         rules: The rules that this trial has found.
@@ -40,6 +41,7 @@ class ShardMessage:
     parts: list[Outcome] = field(default_factory=list)
     dtypes: Mapping[str, str] = field(default_factory=dict)
     created: Mapping[Path, Blueprint] = field(default_factory=dict)
+    starts: dict[str, float] = field(default_factory=dict)
     evidence: dict[str, Any] = field(default_factory=dict)
     weighting: int = 0
     has_trial: bool = False

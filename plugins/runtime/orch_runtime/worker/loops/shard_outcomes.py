@@ -1,16 +1,17 @@
 """The merging of the values of a batch's passes into the values of the whole batch."""
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 
 from orch_runtime.worker.loops.loop_site import SHAPE, LoopSite, is_shape
 from orch_runtime.worker.trials import outcomes, value_merger
 from orch_runtime.worker.trials.findings import LoopEvidence
-from orch_runtime.worker.trials.merge_rules import Parts
+from orch_runtime.worker.trials.merge_rules import LAST, Parts
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.trials.unmerged import Unmerged
 from orch_runtime.worker.variables import object_changes
@@ -19,12 +20,17 @@ from orch_runtime.worker.variables.object_changes import Changes, Snapshot
 from orch_runtime.worker.variables.variable_table import Path, shown
 
 OUTCOME_BYTES = 16 << 20  # of the values of all shards of a batch
+SAME_START = 1e-4  # the relative difference within which the workers' values of a total are equal
 
 NO_RULE = (
     "{name} covers only one shard of the batch, and no sum, mean or concatenation gives its value for the whole batch "
     "(the loop at {where}): compute it after loss.backward() from the outputs and labels, give it to run.log() before "
     "that call for a mean over the shards, or use --shards 1. If it hands a hidden state to the next batch, give it to "
     "run.carry()"
+)
+DIFFERS = (
+    "{name} differs between the workers, so their shards of the batch cannot be added to it (the loop at {where}): "
+    "change or reset it on every worker, and put only printing and writing under `if run.is_main:`"
 )
 UNSENT = (
     "{name} covers only one shard of the batch, because it is not plain data or the batch's values exceed "
@@ -44,6 +50,7 @@ class Merger:
         self._device = device
         self._refuse = refuse
         self.created: dict[Path, Blueprint] = {}  # the objects to build before the changes are applied
+        self.starts: Sequence[Mapping[str, float]] = ()  # of each shard: see :func:`starts_of`
 
     def merge_parts(self, parts: Sequence[Outcome]) -> Mapping[str, Any]:
         """Apply the merged changes of a batch's `parts` to the script's variables, and return their merged results."""
@@ -72,11 +79,16 @@ class Merger:
 
     def _apply(self, start: Snapshot, merged: Sequence[Outcome]) -> None:
         table = start.table
+        paths = {shown(path): path for outcome in merged for path in outcome.changes}
+        differing = differing_starts([*self.starts, starts_of(paths.values(), start)])
         for path, blueprint in self.created.items():
             table.rebind(path, build(blueprint, lambda reference: None))
             table = self._site.variables.objects.table()
         for outcome in merged:
             object_changes.apply(table, outcome.changes)
+        for name in differing & paths.keys():
+            if self._evidence.part_rules.get(name) != [LAST] and self._evidence.sequence_rules.get(name) != [LAST]:
+                table.rebind(paths[name], self._stand_in(DIFFERS, name))
 
     def _snapshot(self, parts: Sequence[Outcome]) -> Snapshot:
         objects = self._site.variables.objects
@@ -130,6 +142,30 @@ class Merger:
         refuse = self._refuse
         where = self._site.where  # the script's variable must not keep the site's frame alive
         return Unmerged(lambda: refuse(message.format(name=name, where=where)), **attributes)
+
+
+def starts_of(paths: Iterable[Path], start: Snapshot) -> dict[str, float]:
+    """Return the sum of each number, tensor or array at `paths` in the snapshot `start`, by its name.
+
+    Merging takes all shards to have begun with the same values, but a script may reset a total on one worker only.
+    """
+    values = ((shown(path), start.before(path)) for path in paths)
+    return {name: total for name, value in values if (total := _sum_of(value)) is not None}
+
+
+def differing_starts(starts: Iterable[Mapping[str, float]]) -> set[str]:
+    """Return the names whose values differ by more than rounding between the results of :func:`starts_of`."""
+    first: dict[str, float] = {}
+    pairs = ((name, total, first.setdefault(name, total)) for one in starts for name, total in one.items())
+    return {name for name, total, other in pairs if abs(total - other) > SAME_START * max(abs(total), abs(other))}
+
+
+def _sum_of(value: Any) -> float | None:
+    if object_changes.is_dense(value) and not value.is_complex():
+        return float(value.detach().abs().sum() if value.is_floating_point() else value.sum())
+    if isinstance(value, np.ndarray | np.number) and value.dtype.kind in "biuf":
+        return float(np.abs(value).sum())
+    return float(value) if type(value) is float or (type(value) is int and value.bit_length() < 64) else None
 
 
 def named_values(outcome: Outcome, start: Snapshot) -> Iterator[tuple[str, Any, Any]]:

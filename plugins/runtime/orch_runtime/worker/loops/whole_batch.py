@@ -13,7 +13,6 @@ A pass therefore leaves nothing behind, and can be repeated by any worker.
 import itertools
 import math
 import sys
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -33,7 +32,7 @@ from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_site import LoopSite, Observation, dtypes_of, unsent_names
 from orch_runtime.worker.loops.loop_trials import FAILURES_TO_STOP, Experiment, LoopTrials, Untestable
 from orch_runtime.worker.loops.shard_message import ShardMessage
-from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values
+from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values, starts_of
 from orch_runtime.worker.loops.unprepared_weights import UnpreparedWeights
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.trials import value_merger
@@ -43,7 +42,6 @@ from orch_runtime.worker.trials.merge_rules import SAMPLES, SUM
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.variables.later_values import Place
 from orch_runtime.worker.variables.pass_variables import PassVariables
-from orch_runtime.worker.variables.variable_table import Path
 
 TRIAL_SAMPLES = 32  # the most in the trial of a step
 FURTHER_TRIALS = 20  # of single shards, in each loop
@@ -107,8 +105,7 @@ class WholeBatch:
         self._guard = guard
         self.device = device
         self._run = run
-        self._changing: dict[str, set[Path]] = {}  # by loop: what its passes are known to change
-        self._tried: tuple[int, LoopEvidence] | None = None  # the step of the latest trial, and its findings
+        self._tried: tuple[int, LoopEvidence] | None = None  # the step of the batch's trial, and its findings
         self._evidence = LoopEvidence()  # with which the present pass runs
         self._data: Any = None
         self._is_in_backward = False
@@ -132,7 +129,7 @@ class WholeBatch:
         used = names if body is None else body.names
         variables = PassVariables(frame, used, left_out, self.trials.prepared, [self.trials.generator, *restored])
         site = LoopSite(frame, body, variables, carried)
-        variables.objects.changing = self._changing.setdefault(site.name, set())
+        variables.objects.changing = self.findings.changing[site.name]
         return site
 
     @property
@@ -150,6 +147,11 @@ class WholeBatch:
         return self._steps.cursor.shards * self._mesh.slices
 
     # ---------------------------------------------------------------- the trial of a step
+
+    def begin_batch(self) -> None:
+        """Forget the trial of an earlier batch. After a `break`, the next batch has the same step."""
+        self._tried = None
+        self._obstacle = ""
 
     def _known(self, site: LoopSite) -> LoopEvidence:
         if self._tried is not None and self._tried[0] == self._steps.next_step:
@@ -266,8 +268,13 @@ class WholeBatch:
         finally:
             self._is_in_backward = False
 
-    def end_pass(self, site: LoopSite, observed: Observation, loader: Loader, task: ShardSamples) -> None:
-        """Queue the values of the pass over `task` for all workers. The pass's changes must have been undone."""
+    def end_pass(
+        self, site: LoopSite, observed: Observation, loader: Loader, task: ShardSamples, *, is_first: bool
+    ) -> None:
+        """Queue the values of the pass over `task` for all workers. The pass's changes must have been undone.
+
+        `is_first` says that no earlier shard of the batch has samples.
+        """
         steps = self._steps
         report = self.trials.current_pass.report
         assert report is not None
@@ -276,10 +283,11 @@ class WholeBatch:
         if steps.work.task.rehearsal:
             return
         message = ShardMessage(dtypes=dtypes_of(observed.places), created=observed.created)
+        message.starts = starts_of(observed.outcome.changes, site.variables.start)
         evidence = self._evidence
         if self._tried is not None and self._tried[0] == steps.next_step:
-            message.weighting = zlib.crc32(repr(evidence.weighting).encode()) or 1
-            if task.shard == 0:  # which is never empty
+            message.weighting = evidence.weighting_checksum
+            if is_first:
                 message.evidence = evidence.changes_from(self.findings[site.name])
         outcome = observed.outcome
         if self._parts > 1:
@@ -415,7 +423,6 @@ class WholeBatch:
         other places, for an iteration that has yet to run.
         """
         self._tried = self._data = self._site = None
-        self._obstacle = ""
         self.findings.has_trained = True
         if not self._steps.work.outcomes:
             return lambda places: None
@@ -430,6 +437,7 @@ class WholeBatch:
         ]
         merger = Merger(site, evidence, self.device(), self._guard.wrong)
         merger.created = {path: plan for message in messages.values() for path, plan in message.created.items()}
+        merger.starts = [message.starts for message in messages.values()]
         results = merger.merge_sequence(parts) if loader.adds_passes else merger.merge_parts(parts)
         self._log_extremes(results)
         dtypes = {name: dtype for message in messages.values() for name, dtype in message.dtypes.items()}
@@ -447,6 +455,7 @@ class WholeBatch:
         logged = {name: value for label, value in results.items() if (name := pass_weights.name_logged_as(label))}
         if logged:
             steps.history.means = {**steps.history.means, **logged}
+        if logged and not steps.guard.is_skipped:
             steps.epoch.totals.log(logged, steps.cursor.size)
 
     def _adopt(self, site: LoopSite, messages: Sequence[ShardMessage], loader: Loader) -> LoopEvidence:
@@ -456,7 +465,7 @@ class WholeBatch:
             return evidence
         if len({message.weighting for message in messages} - {0}) > 1:
             raise self._guard.wrong(DISAGREEMENT.format(where=site.where))
-        evidence = replace(self.findings[site.name], **messages[0].evidence)
+        evidence = replace(self.findings[site.name], **next((one.evidence for one in messages if one.evidence), {}))
         rules = dict(evidence.rules(is_sequence=loader.adds_passes))
         for name, found in itertools.chain.from_iterable(message.rules.items() for message in messages):
             rules[name] = [rule for rule in rules.get(name, found) if rule in found] or rules.get(name, [])

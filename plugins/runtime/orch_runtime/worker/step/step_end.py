@@ -169,7 +169,7 @@ class StepEnd:
         interrupts = stepper.requests.interrupts(stepper.loop.next_step, wanted=stop)
         digests = self.comparison.digests(plan) if is_step else None
         return BarrierPart(
-            outcomes=dict(work.outcomes),
+            outcomes=dict(work.outcomes) if is_step or kind is ExchangeKind.EVALUATION else {},  # others reuse `work`
             is_scored=is_scored,
             missed_save=self._checkpoints.has_missed,
             stop=votes_to_end and not is_survey,  # a script expects a step in each epoch

@@ -1,5 +1,7 @@
 """The findings of trials about the loops of a script for orch's own API. They are part of the training state."""
 
+import zlib
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
@@ -7,6 +9,7 @@ from typing import Any
 
 from orch_runtime.worker.trials.evidence import Evidence
 from orch_runtime.worker.trials.merge_rules import MEAN, SAMPLES, SUM
+from orch_runtime.worker.variables.variable_table import Path
 
 WEIGHED = "run.weigh()"  # the count that the script gives itself
 
@@ -40,8 +43,16 @@ class LoopEvidence(Evidence):
 
     @property
     def weighting(self) -> tuple[str, float]:
-        """The way in which the gradients are weighted, on which all shards of a step must agree."""
+        """The count by which the gradients are weighted, and its value for one sample."""
         return self.split[0], self.per_sample.get(self.split[0], 1.0)
+
+    @property
+    def weighting_checksum(self) -> int:
+        """A nonzero number on which all shards of a step must agree.
+
+        A worker without memory for its trial weights by samples, which suits every count that is a multiple of them.
+        """
+        return zlib.crc32(repr(SAMPLES if SAMPLES in self.split else self.weighting).encode()) or 1
 
     @property
     def has_found_weights(self) -> bool:
@@ -72,6 +83,8 @@ class Findings:
     Attributes:
         has_trained: Whether a release with trials has made a step. A checkpoint of an earlier release leaves it false.
         has_merged: Whether the script has been given any value of a whole batch or evaluation.
+        changing: For each loop, the variables that its passes are known to change. Only a trial reveals some changes,
+            such as those inside a large array, and a joiner has had none.
     """
 
     changes_in_passes = False
@@ -80,6 +93,7 @@ class Findings:
     def __init__(self) -> None:
         self._loops: dict[str, LoopEvidence] = {}
         self.has_trained = self.has_merged = False
+        self.changing: defaultdict[str, set[Path]] = defaultdict(set)
 
     def __getitem__(self, loop: str) -> LoopEvidence:
         return self._loops.get(loop) or LoopEvidence()
@@ -92,9 +106,12 @@ class Findings:
 
     def state_dict(self) -> dict[str, Any]:
         loops = {loop: asdict(evidence) for loop, evidence in sorted(self._loops.items())}
-        return {"loops": loops, "has_trained": self.has_trained, "has_merged": self.has_merged}
+        changing = {loop: {*paths} for loop, paths in sorted(self.changing.items())}
+        return {"loops": loops, "changing": changing, "has_trained": self.has_trained, "has_merged": self.has_merged}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._loops = {loop: LoopEvidence(**fields) for loop, fields in state["loops"].items()}
+        for loop, paths in state["changing"].items():
+            self.changing[loop].update(paths)  # in place, because a running loop has this set
         self.has_trained = state["has_trained"]
         self.has_merged = state["has_merged"]

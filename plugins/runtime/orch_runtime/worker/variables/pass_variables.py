@@ -118,10 +118,10 @@ class PassVariables:
         changes = start.quick_changes() if isinstance(start, _LastingSnapshot) else start.changes(copies=False)
         values = (start.table.entries[path].value for path in changes if path in start.table.entries)
         tensors = tuple(value for value in values if isinstance(value, Tensor) and not value.is_inference())
-        known = {*self.objects.changing}
-        self.objects.changing |= changes.keys()  # so that large ones are copied
+        added = changes.keys() - self.objects.changing
+        self.objects.changing |= added  # so that large ones are copied
         now = Snapshot(self.objects)
-        self.objects.changing = known
+        self.objects.changing -= added
         with keeping_versions(tensors):
             start.restore(changes)
             try:
