@@ -79,7 +79,7 @@ for epoch in run.epochs(2):
         optimizer.step()
         optimizer.zero_grad()
 {indent(example("reference/training-api.md", "run.map(").replace("1000 == 999", "4 == 3"), " " * 8)}
-{indent(example("reference/training-api.md", "correct = 0"), " " * 4)}
+    accuracy = (model(dataset[:][0]).argmax(1) == dataset[:][1]).float().mean().item()
 {indent(example("guide/training-scripts.md", "run.evaluate("), " " * 4)}
 assert abs(accuracy - held_out.means["accuracy"]) < 1e-6
 assert texts == ["A", "B"]
