@@ -177,7 +177,7 @@ def test_a_loop_that_cannot_be_tested_ends_the_job_unless_it_declares_its_loss(a
                 all(net(x).square().mean().backward() is None for x, _, _ in batch)
         return net.weight.grad
 
-    with pytest.raises(LoopError, match=r"body cannot be repeated: .* loss_per_shard=True"):
+    with pytest.raises(LoopError, match=r"cannot be repeated, .* loss_per_shard=True"):
         train(alone(shards=2))
     assert torch.allclose(train(alone(shards=2), loss_per_shard=True), gradient(None, "h.square().mean()"), atol=1e-6)
 
@@ -214,6 +214,28 @@ def test_training_a_model_that_was_not_prepared_ends_the_job(alone, update, loss
 @pytest.mark.parametrize("update", [nn.Module.zero_grad, lambda teacher: teacher.weight.detach().mul_(0.99)])
 def test_a_model_whose_gradient_is_not_used_need_not_be_prepared(alone, update):
     assert with_second_model(alone(shards=2), update) == 8
+
+
+@pytest.mark.parametrize("explicit", [True, False])
+def test_a_pass_that_advances_a_second_loader_ends_the_job(alone, explicit):
+    run, net = alone(shards=2), initial(nn.Linear(WIDTH, WIDTH))
+    run.prepare(net)
+
+    def train(data):
+        unlabelled = iter(DataLoader(data))
+        take = next  # which no search of the source finds
+        for _ in run.epochs(1, loss_per_shard=True):
+            if explicit:
+                for batch in run.batches(data, BATCH):
+                    for x, _, _ in batch:
+                        net(x + next(unlabelled)[0]).mean().backward()
+            else:
+                for x, _, _ in run.loader(data, BATCH):
+                    net(x + take(unlabelled)[0]).mean().backward()
+
+    with pytest.raises(LoopError, match=r"advances the iterator unlabelled .*StackDataset"):
+        train(TensorDataset(*samples()))
+    assert run._session.steps.global_step == 0
 
 
 def test_a_hidden_state_in_a_variable_of_the_loop_is_named(alone):

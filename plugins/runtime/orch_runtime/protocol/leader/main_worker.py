@@ -84,7 +84,9 @@ def limit_wait(
         cluster_state = replace(cluster_state, main_awaited_at=wall)
         since = wall
         if not trained:
-            text = f"training waits for a new {MAIN}, because the script has code that only the main process runs"
+            text = (
+                f"training waits for a new {MAIN}, because the script tests for the main process or writes only there"
+            )
             cluster_state = cluster_state.with_event(
                 wall, EventKind.WAITING, f"{text} (see --main-timeout)", cause="main-worker"
             )

@@ -38,6 +38,8 @@ ITEMS = "__orch_items__"
 AGAIN = "__orch_again__"
 _FUTURE = reduce(or_, (getattr(__future__, name).compiler_flag for name in __future__.all_feature_names))
 OTHER_LOOP = "or write `for batch in run.batches(...):`, and in it `for x, y in batch:` with forward and backward"
+TWO_LOADERS = "To train on two data sets, pair their samples in one data set, as torch.utils.data.StackDataset does"
+READS_ITERATOR = "calls next("
 
 
 class Done(BaseException):
@@ -367,7 +369,8 @@ def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bo
         yields = [node for node in _own(reading.loop.body) if isinstance(node, ast.Yield)]
         if not yields:
             if why := _why_not(reading, item, frame.f_code):
-                raise LoopError(f"the loop over run.loader() {why} ({_line(frame)}): change that, {OTHER_LOOP}")
+                remedy = f". {TWO_LOADERS}" if why.startswith(READS_ITERATOR) else f", {OTHER_LOOP}"
+                raise LoopError(f"the loop over run.loader() {why} ({_line(frame)}): change that{remedy}")
             return depth, reading, counted
         yielded = {node.value.id if isinstance(node.value, ast.Name) else "" for node in yields}
         if not isinstance(item, ast.Name) or yielded != {item.id} or item.id in _stored(reading.loop.body):
@@ -390,6 +393,7 @@ def _changed(by: str, frame: FrameType) -> LoopError:
     return LoopError(
         f"the samples of run.loader() come through {by} ({_line(frame)}), which may change them or yield something "
         f"else: loop over the loader itself and do that in the loop, {OTHER_LOOP}"
+        + (f". {TWO_LOADERS}" if by == "zip()" else "")
     )
 
 
@@ -499,7 +503,7 @@ def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
     for node in first_part:
         match node:
             case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute() | ast.Subscript() as other, *_]):
-                return f"calls next({ast.unparse(other)}) before loss.backward(), again for each part of a batch"
+                return f"{READS_ITERATOR}{ast.unparse(other)}) before loss.backward(), again for each part of a batch"
     if changed := _changed_data(first_part):
         return f"changes {changed} before loss.backward(), again for each part of a batch"
     if isinstance(reading.scope, ast.Module):

@@ -6,10 +6,18 @@ from itertools import pairwise
 from typing import Any, Self
 
 from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.internals.loop_body import TWO_LOADERS
 from orch_runtime.worker.loops.loop_site import NOTHING, LoopSite
 from orch_runtime.worker.loops.passes import Passes
+from orch_runtime.worker.variables.iterator_positions import advanced, idle_iterators
 from orch_runtime.worker.variables.later_values import Callers, Place
 from orch_runtime.worker.variables.pass_variables import undoable
+from orch_runtime.worker.variables.variable_table import Path, shown
+
+ADVANCED = (
+    "the loop at {where} advances the iterator {name} once for each shard, so the result would depend on which worker "
+    f"computes what: read it after loss.backward(), or use run.step. {TWO_LOADERS}"
+)
 
 
 class MergedPasses(Passes):
@@ -21,6 +29,7 @@ class MergedPasses(Passes):
 
     site: LoopSite
     observed = NOTHING
+    _iterators: Mapping[Path, object]  # their positions before the pass, in the steps that check them
 
     def in_loop(self, site: LoopSite) -> Self:
         self.site = site
@@ -49,6 +58,8 @@ class MergedPasses(Passes):
         data = super()._load(task, spare=spare, late=late)
         self.observed = NOTHING
         self.site.variables.begin()
+        is_checked = self._whole_batch.is_divided and (not self.start or self.step.bit_count() <= 1)
+        self._iterators = idle_iterators(self.site.variables.start.table) if is_checked else {}
         self._context.tracking.pass_variables = self.site.variables
         self._whole_batch.begin_pass(self.site, data)
         return data
@@ -75,6 +86,8 @@ class MergedPasses(Passes):
         super().abandon()
 
     def _send_values(self, task: ShardSamples) -> None:
+        if self._iterators and (paths := advanced(self.site.variables.start.table, self._iterators)):
+            raise self._context.guard.wrong(ADVANCED.format(where=self.site.where, name=shown(paths[0])))
         self._undo()
         self._whole_batch.end_pass(self.site, self.observed, self._loader, task, is_first=not self._bounds[task.shard])
 

@@ -24,6 +24,7 @@ from orch_runtime.worker.data.dataloader_arguments import arguments_of
 from orch_runtime.worker.data.indexed_loader import IndexedLoader, samples_in
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.internals import optimizer_steps
+from orch_runtime.worker.internals.loop_body import TWO_LOADERS
 from orch_runtime.worker.loops.loop_setup import LoopSetup
 from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.user_code import loader_use
@@ -39,7 +40,7 @@ BEGUN_OUTSIDE = (
 )
 TRAINS_ON_NEXT = (
     "the script trains on a batch that it has taken from run.loader() with next(), which is not read by a `for` loop "
-    "and is only for looking at: train in `for x, y in loader:`"
+    f"and is only for looking at: train in `for x, y in loader:`. {TWO_LOADERS}"
 )
 TRAINS_IN_EVAL = (
     "the script trains in a loop over run.loader() that orch has taken for a validation, because the model was in "

@@ -25,7 +25,7 @@ from torch import Tensor
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.samples import WHOLE, ShardSamples
-from orch_runtime.worker.internals.loop_body import Body
+from orch_runtime.worker.internals.loop_body import TWO_LOADERS, Body
 from orch_runtime.worker.loops import pass_weights
 from orch_runtime.worker.loops.current_pass import PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
@@ -74,12 +74,14 @@ DISAGREEMENT = (
     "the workers' trials disagree on how the shards of the loop at {where} combine, so they differ in their data or "
     "settings: run the same script on the same data everywhere"
 )
-UNTESTABLE = (
-    "no trial can show how the shards of the loop at {where} combine, because {why}: {remedy}, or write "
-    "run.epochs(..., loss_per_shard=True) if the loss is a mean over samples, or is meant to see one shard"
+NO_REPLAY = (
+    "the body of the loop at {where} cannot be repeated, so no trial can show how its shards combine: use a `for` "
+    f"statement in a .py file, without next() in it. {TWO_LOADERS}. If the loop must stay as it is, {PER_SHARD}"
 )
-NO_REPLAY = "its body cannot be repeated", "use a `for` statement that would be valid over run.loader()"
-NO_MEMORY = "a part of a shard raises an error, and two shards do not fit into memory", "use more --shards"
+NO_MEMORY = (
+    "the loop at {where} raises an error on a part of a shard, and two shards do not fit into memory, so no trial can "
+    f"show how they combine: use more --shards, or {PER_SHARD}"
+)
 NEEDS_SHARD = (
     "orch: the loop at {where} works on a shard, but raises {error} on two. So it has no loss for the whole batch, and "
     "orch averages the shards, as DistributedDataParallel does"
@@ -197,7 +199,7 @@ class WholeBatch:
         """
         inconclusive = replace(known, attempts=known.attempts + 1, is_due=False)
         if site.replay is None or not site.can_replay():
-            self._obstacle = UNTESTABLE.format(where=site.where, why=NO_REPLAY[0], remedy=NO_REPLAY[1])
+            self._obstacle = NO_REPLAY.format(where=site.where)
             return inconclusive
         size = self._steps.cursor.size
         share = -(-size // self._parts)
@@ -209,7 +211,7 @@ class WholeBatch:
                 return experiment.test_gradient(known, halves=halves)
             except torch.OutOfMemoryError:
                 if halves and known.attempts and not known.trials:
-                    self._obstacle = UNTESTABLE.format(where=site.where, why=NO_MEMORY[0], remedy=NO_MEMORY[1])
+                    self._obstacle = NO_MEMORY.format(where=site.where)
                 return inconclusive
             except Untestable as error:
                 self._guard.check()
