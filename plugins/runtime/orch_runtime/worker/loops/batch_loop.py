@@ -26,6 +26,7 @@ from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.seeds import after_seed, seed_all, step_seed
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
 from orch_runtime.worker.internals.backward_patch import intercept_backward
+from orch_runtime.worker.internals.overwritten_locals import release_at_loop_heads
 from orch_runtime.worker.loops import sharding_checks
 from orch_runtime.worker.loops.loop_site import LoopSite
 from orch_runtime.worker.loops.merged_passes import MergedPasses
@@ -309,6 +310,7 @@ class BatchLoop:
         position = self._position
         loader = self._loader
         if not iteration:
+            release_at_loop_heads()
             self.context.main_code.reach(Place.BATCH)
         if not self._open(start, iteration):
             return None

@@ -8,6 +8,7 @@ from typing import Any
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.loop_body import Body, frames_to_loop
+from orch_runtime.worker.internals.overwritten_locals import release_at_loop_heads
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.user_code.script_code import count_as_script
@@ -62,6 +63,7 @@ class ScriptTracking:
 
     def stand_between_epochs(self, frame: FrameType) -> None:
         """Note that the script asks for its next epoch or leaves the loop, so that its functions have returned."""
+        release_at_loop_heads()
         self._before_inner_loop = self.pass_variables = None
         if self._state is not None:
             self._state.stand_at(frames_to_loop(frame)[-1])
