@@ -38,6 +38,7 @@ EXAMPLES = {
     "recommender": "--samples 20000",
     "strategies": "--epochs 2",
 }
+OPTIONS = {"recommender": ["--sync", "paramserver"]}  # of `orch run`
 
 
 def command(orch: Path, *words: object) -> list[str]:
@@ -75,7 +76,8 @@ def compare_steps(other: Path, habit: str, width: int, pairs: int) -> dict[str, 
 def summary_of(orch: Path, example: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as name:
         script = HERE.parent / "examples" / example / "train.py"
-        words = command(orch, "--summary", "summary.json", script, *EXAMPLES[example].split())
+        options = ["--summary", "summary.json", *OPTIONS.get(example, ())]
+        words = command(orch, *options, script, *EXAMPLES[example].split())
         code, output = run(words, Path(name), ORCH_HOME=name)
         if code:
             raise RuntimeError(f"{orch} has failed:\n{output[-4000:]}")

@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from orch_core.contracts.errors import LoopError
+from orch_runtime.worker.variables.found_state import FoundState
 from tests.worker.loops.threaded_job import Job, initial, strategy  # noqa: F401
 
 BATCH, WIDTH = 12, 6  # a shard has as many samples as a sample has tokens, features and classes
@@ -391,6 +392,13 @@ def test_a_metric_of_torchmetrics_covers_the_whole_batches(alone, loop, body):
     assert_same(train(alone(shards=2)), train(Plain()))
 
 
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_training_function_does_not_keep_the_outputs_that_merged_ones_have_replaced(alone, loop):
+    setup = "import weakref; alive = weakref.WeakSet(); net.register_forward_hook(lambda *call: alive.add(call[2]))"
+    train = script(loop, "total += len(x)", "len(alive) + 0 * out.sum().item()", setup, epochs=9)
+    assert max(train(alone(shards=2))[-3:]) <= 2
+
+
 def test_a_value_without_a_rule_is_refused_when_it_is_used(alone):
     train = script("before backward", "total += x.std().item()", "total + 1")
     with pytest.raises(LoopError, match="total covers only one shard"):
@@ -425,6 +433,20 @@ def test_a_joiner_undoes_a_change_that_only_a_trial_reveals():
     job = Job(["w0.1", "w1.1"], script=with_joiner, happened=happened)
     job.finish()
     assert [worker.history[-1] for worker in job.workers.values()] == [[32, 16]] * 3
+
+
+def test_the_regular_comparison_of_states_does_not_read_the_scripts_variables(monkeypatch):
+    train, steps = script("after backward", "total += 1", "total", epochs=5), []
+    read = FoundState.state_dict
+
+    def tracked(run, _):
+        run._session.loops._is_alone = False
+        monkeypatch.setattr(FoundState, "state_dict", lambda state: steps.append(run.step) or read(state))
+        return train(run)
+
+    Job(["w0.1", "w1.1"], script=tracked).finish()
+    assert steps  # at the start and at the end
+    assert not {4, 8} & {*steps}
 
 
 @pytest.mark.parametrize("loop", ["before backward", "explicit"])

@@ -18,7 +18,7 @@ def in_plain_mode[**P, T](function: Callable[P, T]) -> Callable[P, T]:
         had_gradients = torch.is_grad_enabled()
         torch._C._set_grad_enabled(False)  # what torch.no_grad() does, in a fifth of its time
         try:
-            if not torch.is_autocast_enabled("cpu") and torch.empty(0).is_cpu:
+            if not torch.is_autocast_enabled("cpu") and _has_no_default_device():
                 return function(*args, **kwargs)
             with torch.autocast("cpu", enabled=False), torch.device("cpu"):
                 return function(*args, **kwargs)
@@ -26,3 +26,8 @@ def in_plain_mode[**P, T](function: Callable[P, T]) -> Callable[P, T]:
             torch._C._set_grad_enabled(had_gradients)
 
     return run
+
+
+def _has_no_default_device() -> bool:
+    """Return whether new tensors are certainly on the CPU. Creating one to find out would take ten times as long."""
+    return not torch._C._len_torch_function_stack() and torch._C._get_default_device() == "cpu"

@@ -1,6 +1,5 @@
 """The weights that a pass's gradient and logged values get in the batch, by the rules that trials have found."""
 
-import re
 import zlib
 from collections.abc import Collection
 from typing import Any
@@ -25,7 +24,7 @@ def logged_name(name: str) -> str:
 
 def name_logged_as(label: str) -> str | None:
     """Return the inverse of :func:`logged_name`, or None if `label` is not the name of a logged value."""
-    return found[1] if (found := re.fullmatch(r"run\.log\((.*)=\.\.\.\)", label, re.DOTALL)) else None
+    return label.removeprefix("run.log(").removesuffix("=...)") if label.startswith("run.log(") else None
 
 
 def take_extremes(report: PassReport, evidence: LoopEvidence) -> dict[str, float]:

@@ -101,8 +101,12 @@ class Merger:
         if not all(is_shape(value) and value[SHAPE] for value in parts.values):
             return self._stand_in(UNSENT, parts.name)
         sizes = [value[SHAPE]["sizes"] for value in parts.values]
-        name = f"{parts.name}[{SHAPE!r}]['sizes']"
-        shape = value_merger.merged(Parts(name, sizes, None, parts.counts), rules, self._otherwise)
+
+        def merged_sizes() -> Any:
+            of_sizes = Parts(f"{parts.name}[{SHAPE!r}]['sizes']", sizes, None, parts.counts)
+            return value_merger.merged(of_sizes, rules, self._otherwise)
+
+        shape = self._evidence.about_shapes(("merged", parts.name, *map(tuple, sizes)), merged_sizes)
         return self._unsent(parts.name, {**parts.values[0][SHAPE], "sizes": shape})
 
     def _otherwise(self, parts: Parts) -> Any:

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -29,7 +30,7 @@ from orch_runtime.worker.internals.loop_body import TWO_LOADERS, Body
 from orch_runtime.worker.loops import pass_weights
 from orch_runtime.worker.loops.current_pass import PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
-from orch_runtime.worker.loops.loop_site import LoopSite, Observation, dtypes_of, unsent_names
+from orch_runtime.worker.loops.loop_site import SHAPE, LoopSite, Observation, dtypes_of, is_shape, unsent_names
 from orch_runtime.worker.loops.loop_trials import FAILURES_TO_STOP, Experiment, LoopTrials, Untestable
 from orch_runtime.worker.loops.shard_message import ShardMessage
 from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values, starts_of
@@ -299,8 +300,9 @@ class WholeBatch:
                 if extremes := pass_weights.take_extremes(report, evidence):
                     outcome = replace(outcome, results={**outcome.results, **extremes})
                 self._weigh(site, report, evidence, message)
+        has_values = outcome.results or outcome.changes
         counted = (
-            replace(outcome, counts=pass_weights.counts_of(report)) if outcome.results or outcome.changes else None
+            Outcome(None, outcome.results, outcome.changes, pass_weights.counts_of(report)) if has_values else None
         )
         message.parts = self.parts_of(counted, report.counted)
         self.send(task.shard, message)
@@ -377,7 +379,11 @@ class WholeBatch:
         for name, value, before in (
             named_values(outcome, site.variables.start) if outcome.results or outcome.changes else ()
         ):
-            yield value_merger.is_not_finite(value) or value_merger.is_settled(name, value, before, rules)
+            is_settled = partial(value_merger.is_settled, name, value, before, rules)
+            if before is None and is_shape(value) and value[SHAPE]:
+                yield evidence.about_shapes(("settled", name, *value[SHAPE]["sizes"]), is_settled)
+            else:
+                yield is_settled() or value_merger.is_not_finite(value)
         for name, logged in () if is_sequence else report.logged.items():
             if not value_merger.has_one_meaning(rules.get(label := pass_weights.logged_name(name))):
                 yield not math.isfinite(logged) or value_merger.is_settled(label, float(logged), None, rules)

@@ -207,12 +207,12 @@ def _is_read_late(obj: Any) -> bool:
     return getattr(obj, "changes_in_passes", None) is False
 
 
-def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Captured:
+def capture(prepared: Prepared, start: Start, apart: Collection[str] = (), *, with_found: bool = True) -> Captured:
     """Return the training state as it was when the current step began.
 
     `start` has the original values of everything that passes may have changed since then. `apart` names the parameters
-    whose optimizer state is left out, because only some members hold it. Raises ConfigurationError for a value that
-    cannot be serialized.
+    whose optimizer state is left out, because only some members hold it. `with_found` may leave out what orch finds
+    in a script's variables, which is slow to read. Raises ConfigurationError for a value that cannot be serialized.
     """
     packer = Packer(lambda tensor: prepared.name_of.get(id(tensor)), prepared.sharded_like, accepts_sparse=True)
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
@@ -225,7 +225,8 @@ def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Ca
         for position, (name, grad) in enumerate(zip(prepared.names, start.grads, strict=True))
     ]
     others = start.others.whole(prepared.sharded_like)
-    late = _frozen(prepared, late=True, known=others.values)
+    found = (kept for name in prepared.kept if (kept := f"keep({name})").startswith(FOUND))
+    late = _frozen(prepared, late=True, known={*others.values, *(() if with_found else found)})
     scalers = Frozen.of((name, scaler.state_dict()) for name, scaler in start.scalers.items())  # without tensors
     header = {
         "version": VERSION,

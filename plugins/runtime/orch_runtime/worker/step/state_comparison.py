@@ -118,7 +118,7 @@ class StateComparison:
         if (blocks := self._state.blocks) is not None and blocks.owners.asks_for_comparison:
             blocks.owners.asks_for_comparison = False
             self._owes_thorough = True
-        return self.measure(plan, self._state.comparable()) if self._is_due(plan) else None
+        return self.measure(plan, self._state.comparable(with_found=False)) if self._is_due(plan) else None
 
     def _is_due(self, plan: Plan) -> bool:
         if len(plan.view.members) == 1 or self._state.lineage.drifts:

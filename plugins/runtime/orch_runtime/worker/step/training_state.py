@@ -357,17 +357,17 @@ class TrainingState:
             return Captured(state.header, list(state.tensors), [])
         return capture(self._prepared, self._start or Start.of(self._prepared), self.owners.names)
 
-    def comparable(self) -> Captured:
+    def comparable(self, *, with_found: bool = True) -> Captured:
         """Return the training state in the form in which the members compare it.
 
         Gradients that the previous step has left in `.grad` are excluded. A member keeps them only if its script uses
-        them, so they may differ between members.
+        them, so they may differ between members. For `with_found`, see :func:`capture`; digests do not depend on it.
         """
         if self.arrival.state is not None:
             return self.capture()
         start = self._start or Start.of(self._prepared)
         start = replace(start, grads=[None] * len(start.grads), omitted=(), habit="")
-        return capture(self._prepared, start, self.owners.names)
+        return capture(self._prepared, start, self.owners.names, with_found=with_found)
 
     def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
         """Return the whole training state at the start of the current or next step, for a joiner or a checkpoint.

@@ -7,7 +7,6 @@ are counted too.
 
 import math
 import zlib
-from collections import Counter
 from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Any
@@ -34,13 +33,13 @@ def read_graph(loss: Tensor, call: int, wanted: Collection[str] | None) -> tuple
     """
     divisors: dict[str, Any] = {}
     kinds: list[str] = []
-    seen = Counter[str]()
+    seen: dict[str, int] = {}
     for node in islice(_nodes(loss), GRAPH_NODES):
         if wanted is not None and len(kinds) >= LAST_NODES and len(divisors) == len(wanted):
             break
         kinds.append(kind := node.name())
         if kind.startswith(("Div", "MeanBackward")) or hasattr(type(node), "_saved_reduction"):
-            seen[kind] += 1
+            seen[kind] = seen.get(kind, 0) + 1
             name = f"{IN_GRAPH}{call} {kind} {seen[kind]}"
             if (wanted is None or name in wanted) and (divisor := _divisor(node)) is not None:
                 divisors[name] = divisor

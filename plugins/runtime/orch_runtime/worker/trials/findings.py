@@ -2,16 +2,17 @@
 
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 from orch_runtime.worker.trials.evidence import Evidence
 from orch_runtime.worker.trials.merge_rules import MEAN, SAMPLES, SUM
 from orch_runtime.worker.variables.variable_table import Path
 
 WEIGHED = "run.weigh()"  # the count that the script gives itself
+SHAPES_KEPT = 256
 
 
 @dataclass
@@ -64,6 +65,19 @@ class LoopEvidence(Evidence):
         """The names of the counts that every pass must read, for its gradient or for its values."""
         means = (next((rule for rule in rules if rule.startswith(MEAN)), MEAN) for rules in self.part_rules.values())
         return frozenset({self.split[0], *(mean.removeprefix(MEAN) for mean in means)} - {"", SAMPLES, SUM, WEIGHED})
+
+    @cached_property
+    def _known_shapes(self) -> dict[tuple[Any, ...], Any]:
+        """A cache of what these rules make of shapes. Most loops read a size in every step, and it rarely changes."""
+        return {}
+
+    def about_shapes[T](self, key: tuple[Any, ...], compute: Callable[[], T]) -> T:
+        """Return the result of `compute`, which may depend only on these rules and on the shapes in `key`."""
+        if key not in self._known_shapes:
+            if len(self._known_shapes) >= SHAPES_KEPT:
+                self._known_shapes.clear()
+            self._known_shapes[key] = compute()
+        return cast(T, self._known_shapes[key])
 
     def rules(self, *, is_sequence: bool) -> dict[str, list[str]]:
         """Return the rules for the values of consecutive micro-batches, or for those of the parts of a batch."""

@@ -191,9 +191,10 @@ def _combine(rule: str, parts: Parts) -> Any:
 def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     counted = [(value, weight) for value, weight in zip(values, weights, strict=True) if weight] or [(values[0], 1.0)]
     first = counted[0][0]
-    if all(is_equal(value, first) for value, _ in counted):
+    are_floats = {*map(type, values)} == {float}  # as the loss of every step is
+    if all(value == first if are_floats else is_equal(value, first) for value, _ in counted):
         return first
-    if not all(_is_real(value) and _shape(value) == _shape(first) for value, _ in counted):
+    if not (are_floats or all(_is_real(value) and _shape(value) == _shape(first) for value, _ in counted)):
         raise TypeError("only real numbers of one shape have a mean")
     total = sum(weight for _, weight in counted)
     return sum(value * (weight / total) for value, weight in counted)
