@@ -58,7 +58,7 @@ def test_large_gradients_are_summed_in_place(alone, monkeypatch):
     run, model = alone(shards=5), nn.Linear(3, LARGE)
     run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     numbers = TensorDataset(torch.randn(50, 3))
-    for _ in run.epochs(2):
+    for _ in run.epochs(2, loss_per_shard=True):
         for batch in run.batches(numbers, 50, shuffle=False):
             for (x,) in batch:
                 model(x).square().mean().backward()
@@ -79,7 +79,7 @@ def test_a_one_cycle_schedule_ends_exactly_with_the_last_epoch(alone):
     steps = len(run.batches(numbers, 8))
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.5, epochs=3, steps_per_epoch=steps)
     run.prepare(scheduler)
-    for _ in run.epochs(3):
+    for _ in run.epochs(3, loss_per_shard=True):
         for batch in run.batches(numbers, 8):
             for x, y in batch:
                 F.mse_loss(model(x), y).backward()
@@ -95,7 +95,7 @@ def test_a_short_last_batch_is_split_into_fewer_shards_so_that_batch_norm_never_
     run, model = alone(shards=4), nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 2)).double()
     run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     sizes = []
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(21), 16):
             for x, _ in batch:
                 model(x).sum().backward()
@@ -113,7 +113,7 @@ def test_a_loss_weighted_by_token_count_equals_the_mean_over_the_whole_batchs_to
     dataset = TensorDataset(torch.randn(len(lengths), 9, 3, generator=g).double(), mask)
     run, model = alone(shards=shards), nn.Linear(3, 1).double()
     run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(dataset, len(lengths), shuffle=False):
             for x, counts in batch:
                 loss = model(x[counts]).square().mean()  # NaN without a token
@@ -141,7 +141,7 @@ def test_values_with_zero_weight_are_excluded_from_epoch_and_evaluation_means(al
         run.weigh((x > 0).sum())
         run.log(positive=x[x > 0].mean())
 
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(values, 2, shuffle=False):
             for x in batch:
                 model(x).sum().backward()

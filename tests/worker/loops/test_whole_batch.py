@@ -266,12 +266,13 @@ def test_a_hidden_state_that_no_variable_shows_ends_the_job(alone):
 
     run, net, memory = alone(shards=2), initial(nn.Linear(WIDTH, WIDTH)), remember()
     next(memory)
+    with_memory = memory.send
     run.prepare(net)
 
     def train():
         for _ in run.epochs(4, loss_per_shard=True):
             for x, _, _ in run.loader(TensorDataset(*samples()), BATCH):
-                memory.send(net(x)).square().mean().backward()
+                with_memory(net(x)).square().mean().backward()
 
     with pytest.raises(LoopError, match=r"an earlier pass had left behind.* run\.carry"):
         train()
