@@ -40,7 +40,7 @@ def script(run, happened=lambda what, run: None, kind=torch.optim.AdamW, epochs=
     run.prepare(model, optimizer, scaler)
     run.keep(kept=kept)
     carried = run.carry(seen=torch.zeros(3))
-    for _ in run.epochs(epochs):
+    for _ in run.epochs(epochs, loss_per_shard=True):
         for batch in run.batches(data(), BATCH):
             with torch.autocast(run.device.type, dtype=torch.bfloat16):
                 for x, y in batch:

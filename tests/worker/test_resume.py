@@ -53,7 +53,7 @@ def test_after_a_script_error_the_attempt_to_checkpoint_times_out_if_the_store_h
     model = nn.Linear(2, 1)
     run.prepare(model)
     with pytest.raises(ZeroDivisionError) as raised:
-        for _ in run.epochs(1):
+        for _ in run.epochs(1, loss_per_shard=True):
             for batch in run.batches(SAMPLES, batch_size=6):
                 for (x,) in batch:
                     model(x).sum().backward()

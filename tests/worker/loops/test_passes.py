@@ -24,7 +24,7 @@ def test_gradients_and_logged_means_are_those_of_the_whole_batch(alone, batch_si
     run, model = alone(shards=shards), nn.Linear(3, 2).double()
     run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     sizes = []
-    for _ in run.epochs(1):
+    for _ in run.epochs(1, loss_per_shard=True):
         for batch in run.batches(data(samples), batch_size):
             passes = []
             for x, y in batch:
