@@ -53,7 +53,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 """
 LOOP = """
 run.prepare(model, optimizer)
-for epoch in run.epochs(2):
+for epoch in run.epochs(2, loss_per_shard=True):  # no trial can repeat a loop at the top of a cell
     for batch in run.batches(data, batch_size=8):
         for (x,) in batch:
             model(x).square().mean().backward()
