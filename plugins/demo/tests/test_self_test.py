@@ -39,7 +39,7 @@ fake_products.KERNELS[ADDMM] = lambda base, a, b: right(base, a[:, 1:], b[1:]) *
 """
 HANGS = """
 def wait_for_the_driver(*_):
-    print("the token is", os.environ["HF_TOKEN"], flush=True)
+    os.write(2, f"the token is {os.environ["HF_TOKEN"]}\\n".encode())  # the first pass is a trial, which mutes print()
     time.sleep(3600)
 
 if is_worker:
