@@ -100,6 +100,8 @@ class LoaderLoop(ABC):
         if not isinstance(error, StopIteration):
             self._context.guard.remember(error)
         self._stage = IterationStage.OVER  # the error may keep this object alive
+        if self._iteration is not None:
+            self._iteration.watch(None)  # or its dispatch mode would see all later code of this thread
 
     def __del__(self) -> None:
         """Clean up the current iteration when the script leaves the training loop by `break`.
