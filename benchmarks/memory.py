@@ -55,7 +55,7 @@ def on_cpus(kind: str, folder: Path) -> dict[str, float]:
 def on_the_device(kind: str, folder: Path) -> dict[str, float]:
     _, plain, trained = reference((sys.executable,), kind, "fake", DEVICE_WIDTH, folder / "plain")
     arguments = (kind, "fake", str(DEVICE_WIDTH), "100000", str(folder))
-    options = ["--checkpoint-every", "2s"]
+    options = ["--checkpoint-every", str(STEPS + 4)]  # a time would yield to the limit on pauses for copies
     with LiveJob(folder, SCRIPT, *arguments, workers=3, shards=None, options=options) as job:
 
         def step() -> int:
