@@ -54,12 +54,14 @@ class NoteWriter:
         text = b"null" if note is None else encode(_truncated(note))
         body = b"%010d %s" % (self._count, text)
         record = b"%08x %05d %s" % (zlib.crc32(body), len(body), body)
-        with suppress(OSError):
-            if os.pwrite(self._file, record, self._count % 2 * SLOT_BYTES) == len(record):
-                return
-        with suppress(OSError):
-            os.ftruncate(self._file, 0)
-        self.close()
+        try:
+            is_written = os.pwrite(self._file, record, self._count % 2 * SLOT_BYTES) == len(record)
+        except OSError:
+            is_written = False
+        if not is_written:
+            with suppress(OSError):
+                os.ftruncate(self._file, 0)
+            self.close()
 
     def close(self) -> None:
         """Close the file. May be called more than once."""

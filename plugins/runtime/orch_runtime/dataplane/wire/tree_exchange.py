@@ -32,7 +32,7 @@ class AllGather:
         self._header = header
         self._ended = ended
         self._check = check
-        self._gather = TreeGather[bytearray](group.tree, group.me)
+        self._gather: TreeGather[bytearray] = TreeGather(group.tree, group.me)
 
     @property
     def has_sent_up(self) -> bool:

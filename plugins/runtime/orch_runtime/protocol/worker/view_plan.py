@@ -127,7 +127,7 @@ class Plan:
         """This member's index in the view."""
         return self.view.workers.index(self.me)
 
-    @property
+    @cached_property
     def shards(self) -> int:
         """The number of shards in the view's first step."""
         return sum(len(carried) for carried in self.first_assignment)
@@ -158,7 +158,7 @@ class Plan:
             view.hosts,
         )
 
-    @property
+    @cached_property
     def paused(self) -> bool:
         """Whether the members finish the current step and then wait, for `min_workers` workers or for a joiner."""
         return workers_in(self.view.workers) < self.min_workers or self.view.awaits_joiner

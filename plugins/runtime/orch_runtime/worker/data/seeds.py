@@ -29,11 +29,12 @@ def seed_of(*parts: object) -> int:
 
 
 def _hashed(text: str) -> int:
+    """Return the seed for `text`. The seeds of every step and sample call this directly, to save the join."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
 def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
-    return seed_of("pass", seed, step, shard)
+    return _hashed(f"orch/{VERSION}/pass/{seed}/{step}/{shard}")
 
 
 def micro_batch_seed(seed: int, index: int) -> int:
@@ -51,7 +52,7 @@ def slice_seed(seed: int, number: int) -> int:
 
 def step_seed(seed: int, step: GlobalStep) -> int:
     """Return the seed for the code that follows a step's backward passes, such as ``optimizer.step()``."""
-    return seed_of("step", seed, step)
+    return _hashed(f"orch/{VERSION}/step/{seed}/{step}")
 
 
 def epoch_seed(seed: int, epoch: int) -> int:
@@ -75,7 +76,7 @@ def end_seed(seed: int) -> int:
 
 def sample_seed(seed: int, epoch: int, index: int) -> int:
     """Return the seed for loading and augmenting one sample."""
-    return _hashed(f"orch/{VERSION}/sample/{seed}/{epoch}/{index!s}")  # as `seed_of`, without its join
+    return _hashed(f"orch/{VERSION}/sample/{seed}/{epoch}/{index!s}")
 
 
 def seed_all(value: int, own: torch.Generator | None = None) -> None:

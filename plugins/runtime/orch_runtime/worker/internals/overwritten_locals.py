@@ -12,6 +12,7 @@ import sys
 from types import FrameType
 
 _FOR_ITER = dis.opmap["FOR_ITER"]
+_OURS = frozenset(f"orch_runtime.worker{name}" for name in ("", ".fork_server", ".loops", ".user_code"))
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 
 
@@ -19,7 +20,8 @@ def release_at_loop_heads() -> None:
     """Release the overwritten values of all callers that are fetching the next item of a `for` loop."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and _KEPT_AT is not None:
-        if frame.f_code.co_code[frame.f_lasti] == _FOR_ITER:
+        is_ours = frame.f_globals.get("__package__") in _OURS  # each read of `f_code` calls the audit hooks
+        if not is_ours and frame.f_code.co_code[frame.f_lasti] == _FOR_ITER:
             field = _pointer(frame, _KEPT_AT)
             if (kept := field.value) is not None:
                 field.value = None

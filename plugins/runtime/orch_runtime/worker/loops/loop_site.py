@@ -124,6 +124,8 @@ class LoopSite:
             else budget.spend(_plain(place.value))
             for name, place in places.items()
         }
+        if not changed:
+            return Observation(Outcome(None, results), changed, places, {})
         created = self._created(changed, start)
         for path, (operation, value) in [*changed.items()]:
             size = _size_of(value)
@@ -224,6 +226,8 @@ class _Budget:
 
     def spend(self, value: Any) -> Any:
         """Return a copy of `value` if it can be sent and there is room for it, and otherwise its shape."""
+        if type(value) in SCALARS:
+            return value
         size = _size_of(value)
         if size is None or size > self._left:
             return _shape_of(value)
@@ -256,13 +260,17 @@ def _is_number(value: Any) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    return local_shards.whole(value.detach()).item() if _is_number(value) else value
+    if not _is_number(value):
+        return value
+    return value.item() if type(value) is Tensor else local_shards.whole(value.detach()).item()
 
 
 def _is_of_batch(value: Any, lasting: Iterable[int]) -> bool:
     """Return whether `value` may have been computed from the samples, unlike a function or an older object."""
     if type(value) in SCALARS:
         return True
+    if type(value) is Tensor:
+        return id(value) not in lasting
     if isinstance(value, torch.nn.Parameter) or callable(value) and not tensors_in([value]) or id(value) in lasting:
         return False
     return (

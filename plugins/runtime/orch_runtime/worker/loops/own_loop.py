@@ -36,7 +36,7 @@ class OwnLoop(LoaderLoop):
         self._whole_batch = self._context.whole_batch
         self._carried = self._steps.carried
         self._site: LoopSite | None = None  # None if this worker computes every batch undivided
-        self._caller: FrameType | None = None  # while it asks for a batch
+        self._caller: FrameType | None = None  # while it asks for a batch, or calls `backward()`
         self._has_checked_reads = False
         self._observe: Callable[[Callers], None] = lambda callers: None  # at the end of the running replay's pass
         self._assign_merged: Callable[[Mapping[str, Place]], None] | None = None  # for an extra iteration
@@ -92,14 +92,21 @@ class OwnLoop(LoaderLoop):
         stage = self._stage
         if stage is IterationStage.LATE and self._iteration is not None:
             self._act(self._replace_late_values, self._iteration.passes)
-        is_own = stage is IterationStage.PASS
-        super().backward(loss, run_replayed if stage is IterationStage.AGAIN else run_own if is_own else run)
+        if stage is not IterationStage.PASS:
+            super().backward(loss, run_replayed if stage is IterationStage.AGAIN else run)
+            return
+        self._caller = sys._getframe(1)  # the search for the script's frames need not create objects for ours
+        try:
+            super().backward(loss, run_own)
+        finally:
+            self._caller = None
 
     def _callers(self, *, is_replay: bool = False) -> Callers:
         assert self._body is not None
         if not (is_replay or self._body.is_under_way):
             return Callers(self._body.frame, (), is_skipped=True)
-        return Callers.of(sys._getframe(1), self._body, is_replay=is_replay)
+        frame = sys._getframe(1) if is_replay or self._caller is None else self._caller
+        return Callers.of(frame, self._body, is_replay=is_replay)
 
     def _compute(self, iteration: Iteration, run: Callable[[], None]) -> None:
         self._batch_loop.enter(iteration.batch)

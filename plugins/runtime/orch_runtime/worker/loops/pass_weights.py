@@ -29,8 +29,7 @@ def name_logged_as(label: str) -> str | None:
 
 def take_extremes(report: PassReport, evidence: LoopEvidence) -> dict[str, float]:
     """Remove and return the logged values that are maxima or minima, which are merged like the script's variables."""
-    rules = {name: evidence.part_rules.get(logged_name(name)) for name in report.logged}
-    names = [name for name, fitting in rules.items() if fitting and fitting[0] in ("max", "min")]
+    names = [name for name in report.logged if logged_name(name) in evidence.extremes] if evidence.extremes else ()
     return {logged_name(name): float(report.logged.pop(name)) for name in names}
 
 

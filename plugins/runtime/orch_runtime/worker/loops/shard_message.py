@@ -54,10 +54,12 @@ class ShardMessage:
         values = {name: value for name in self.__slots__ if (value := getattr(self, name))}
         if not values:
             return b""
-        if self.parts:
-            values["parts"] = [[dict(part.results), part.changes, dict(part.counts)] for part in self.parts]
         others: dict[str, Any] = {}
-        plain = _with_references(values, others)
+        plain = {name: _with_references(value, others) for name, value in values.items() if name != "parts"}
+        plain["parts"] = [
+            (_with_references(dict(part.results), others), _with_references(part.changes, others), part.counts)
+            for part in self.parts
+        ]
         return msgspec.msgpack.encode((plain, b"".join(pieces_of(others)) if others else b""))
 
     @classmethod
@@ -65,18 +67,18 @@ class ShardMessage:
         plain, rest = _FRAME.decode(packed)
         others = from_pieces(memoryview(rest), Tensor.clone, device) if rest else {}
         values = msgspec.msgpack.decode(plain, ext_hook=lambda _, name: others[str(name, "ascii")])
-        return cls([Outcome(None, *row) for row in values.pop("parts", ())], **values)
+        return cls([Outcome(None, *row) for row in values.pop("parts")], **values)
 
 
 def _with_references(value: Any, others: dict[str, Any]) -> Any:
     """Return `value` with a reference into `others` in place of each item that MessagePack would not keep exactly."""
     kind = type(value)
+    if kind is list:
+        return [item if type(item) is float else _with_references(item, others) for item in value]
+    if kind is dict and all(map(_is_plain_text, value)):
+        return {key: item if type(item) is float else _with_references(item, others) for key, item in value.items()}
     if kind in (float, bool) or value is None or _is_plain_text(value) or (kind is int and value.bit_length() < 64):
         return value
-    if kind is list:
-        return [_with_references(item, others) for item in value]
-    if kind is dict and all(map(_is_plain_text, value)):
-        return {key: _with_references(item, others) for key, item in value.items()}
     name = str(len(others))
     others[name] = value
     return Ext(0, name.encode())

@@ -165,14 +165,14 @@ class WholeBatch:
     def is_trial_due(self, site: LoopSite, loader: Loader) -> bool:
         """Return whether this worker must run a trial before it computes a shard of the present step."""
         steps = self._steps
+        known = self.findings[site.name]
+        if known.run == self._run and (known.is_per_shard or not known.wants_trial(steps.global_step)):
+            return False
         if self._parts == 1 or loader.adds_passes or self.is_per_shard or steps.cursor.size < 2:
             return False
         if self._tried is not None and self._tried[0] == steps.next_step:
             return False
-        known = self.findings[site.name]
-        if known.trials and loader.keeps_position and (loader.is_far or steps.global_step > LAST_STREAM_TRIAL):
-            return False
-        return known.run != self._run or (known.wants_trial(steps.global_step) and not known.is_per_shard)
+        return not (known.trials and loader.keeps_position and (loader.is_far or steps.global_step > LAST_STREAM_TRIAL))
 
     def run_trial(self, site: LoopSite, loader: Loader, start: int) -> None:
         """Test the batch at the sample offset `start`. Raises LoopError if its shards cannot give its gradient."""

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ContextDecorator, contextmanager
 from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
@@ -74,9 +74,14 @@ _EVENTS: dict[str, tuple[Operation, int, int | None]] = {
 _STARTS_PROCESS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.fork", "os.forkpty"})
 _AUDITED = frozenset({*_EVENTS, *_STARTS_PROCESS})
 
+
+class _ThreadState(threading.local):
+    exemptions = 0  # the open `unobserved` blocks
+
+
 _listeners: list[Callable[[FileEvent], None]] = []
 _process_listeners: list[Callable[[], None]] = []
-_thread = threading.local()
+_thread = _ThreadState()
 _is_installed = False
 
 
@@ -111,22 +116,21 @@ def before_child_processes(listener: Callable[[], None]) -> Iterator[None]:
             _process_listeners.remove(listener)
 
 
-@contextmanager
-def unobserved() -> Iterator[None]:
-    """Exempt this thread's file operations in the `with` block from orch's tracking of the script's files.
+class unobserved(ContextDecorator):  # noqa: N801  # like `contextlib.suppress`; every step enters it
+    """A context that exempts this thread's file operations from orch's tracking of the script's files.
 
     orch uses this for its own file operations. Code in the block also sees any files that orch hides from the script.
     """
-    before = getattr(_thread, "is_unobserved", False)
-    _thread.is_unobserved = True
-    try:
-        yield
-    finally:
-        _thread.is_unobserved = before
+
+    def __enter__(self) -> None:
+        _thread.exemptions += 1
+
+    def __exit__(self, *_: object) -> None:
+        _thread.exemptions -= 1
 
 
 def is_observed() -> bool:
-    return not (getattr(_thread, "is_unobserved", False) or threading.current_thread().name.startswith("orch-"))
+    return not (_thread.exemptions or threading.current_thread().name.startswith("orch-"))
 
 
 def located(path: str) -> str:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from orch_core.contracts.codec import encode
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.interrupted_block import READS_KEPT, obstacle_in
 from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Point
@@ -116,4 +117,4 @@ class MainProgress:
             if self._file is None:
                 self._file = os.open(self._folder / f"{PREFIX}{self.run}", os.O_WRONLY | os.O_CREAT, 0o600)
                 weakref.finalize(self, os.close, self._file)
-            os.pwrite(self._file, f"{json.dumps([self._root, *reached])}\n".encode(), 0)
+            os.pwrite(self._file, encode((self._root, *reached)) + b"\n", 0)

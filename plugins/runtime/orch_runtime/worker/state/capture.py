@@ -28,7 +28,7 @@ from orch_runtime.worker.devices.accelerator import present
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state import paged_optimizers
 from orch_runtime.worker.state.digests import digests_of, raw
-from orch_runtime.worker.state.frozen import Frozen
+from orch_runtime.worker.state.frozen import NOTHING_FROZEN, Frozen
 from orch_runtime.worker.state.leftover_gradients import unwatched
 from orch_runtime.worker.state.packing import Packer, copied, sharded_in, shifted, tensors_in, unpack
 from orch_runtime.worker.state.prepared import Prepared, state_dicts
@@ -187,6 +187,8 @@ def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> F
     If `late` is true, only the objects that declare that passes never change them are serialized. If it is false, only
     the remaining objects are serialized. Objects whose names are in `known` are always skipped.
     """
+    if not late and all(map(_is_read_late, chain(prepared.others, prepared.kept.values()))):  # as in most steps
+        return NOTHING_FROZEN
     others = ((name, obj, obj.state_dict) for name, obj in prepared.named_others().items())
     kept = ((f"keep({name})", obj, partial(value_of, obj)) for name, obj in sorted(prepared.kept.items()))
     wanted = [(n, read) for n, obj, read in chain(others, kept) if _is_read_late(obj) == late and n not in known]
@@ -446,7 +448,9 @@ def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:
 
 def without_params(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of an optimizer's parameter group, that is, every entry but "params"."""
-    return {key: value for key, value in group.items() if key != "params"}
+    options = dict(group)
+    options.pop("params", None)
+    return options
 
 
 def _capture_optimizer(

@@ -151,5 +151,8 @@ class Frozen:
         return new_index
 
 
+NOTHING_FROZEN = Frozen({}, [], [], [], {})
+
+
 def _copy_if_small(tensor: Tensor) -> Tensor:
     return tensor.clone() if tensor.nbytes <= SMALL_BYTES else tensor

@@ -101,6 +101,9 @@ class EarlierPart:
         return {}
 
 
+_NAMED = ExtraState | CarriedValues | EarlierPart | QuantizationScales
+
+
 class Prepared:
     """The models, optimizers and other objects that make up a script's training state.
 
@@ -379,9 +382,7 @@ class Prepared:
         The keys are their names in the training state, such as "GradScaler 1".
         """
         return {
-            other.name
-            if isinstance(other, ExtraState | CarriedValues | EarlierPart | QuantizationScales)
-            else f"{type(other).__name__} {index}": other
+            other.name if isinstance(other, _NAMED) else f"{type(other).__name__} {index}": other
             for index, other in enumerate(self.others)
         }
 

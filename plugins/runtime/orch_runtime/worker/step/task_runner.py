@@ -40,6 +40,8 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete
 
+_NEEDS_SCRIPT = Open | Pass | LeaveLoops
+
 logger = logging.getLogger(__name__)
 
 
@@ -91,7 +93,7 @@ class TaskRunner:
         """
         while not is_done():
             task = self.wait_for_task()
-            if isinstance(task, Open | Pass | LeaveLoops):
+            if isinstance(task, _NEEDS_SCRIPT):
                 return task
             self.try_in_view(partial(self.run, task))
         return None

@@ -230,7 +230,7 @@ class TrainingState:
     def settle_old_gradients(self) -> None:
         """Free the previous step's gradients before a step's first backward pass, unless the script has used them."""
         assert self._start is not None
-        if (cleared := self._prepared.leftovers.settle(self._start.grads)) or self._start.omitted:
+        if (cleared := self._prepared.leftovers.settle(self._start.grads)) != self._start.omitted:
             self._start = replace(self._start, omitted=cleared)
         if self._prepared.leftovers.has_missed:
             self.exactness.found = self.exactness.found or MISSED

@@ -35,14 +35,15 @@ def read_graph(loss: Tensor, call: int, wanted: Collection[str] | None) -> tuple
     kinds: list[str] = []
     seen: dict[str, int] = {}
     for node in islice(_nodes(loss), GRAPH_NODES):
-        if wanted is not None and len(kinds) >= LAST_NODES and len(divisors) == len(wanted):
-            break
         kinds.append(kind := node.name())
-        if kind.startswith(("Div", "MeanBackward")) or hasattr(type(node), "_saved_reduction"):
+        is_missing = wanted is None or len(divisors) < len(wanted)
+        if is_missing and (kind.startswith(("Div", "MeanBackward")) or hasattr(type(node), "_saved_reduction")):
             seen[kind] = seen.get(kind, 0) + 1
             name = f"{IN_GRAPH}{call} {kind} {seen[kind]}"
-            if (wanted is None or name in wanted) and (divisor := _divisor(node)) is not None:
+            if (wanted is None or name in wanted) and (divisor := _divisor(node, kind)) is not None:
                 divisors[name] = divisor
+        if len(kinds) >= LAST_NODES and wanted is not None and len(divisors) == len(wanted):
+            break
     return divisors, zlib.crc32(" ".join(kinds[:LAST_NODES]).encode())
 
 
@@ -72,13 +73,15 @@ def count_in_data(data: Any, name: str) -> Tensor | None:
 def _nodes(loss: Tensor) -> Iterator[Any]:
     """Yield the nodes of the graph of `loss`, the nearest first."""
     nodes = [] if loss.grad_fn is None else [loss.grad_fn]
-    for node in nodes:
-        yield node
-        nodes += [child for child, _ in node.next_functions if child is not None and child not in nodes]
+    yield from nodes
+    for parent in nodes:
+        for child, _ in parent.next_functions:  # only as far as the caller reads: each step does that
+            if child is not None and child not in nodes:
+                nodes.append(child)
+                yield child
 
 
-def _divisor(node: Any) -> Any:
-    kind = node.name()
+def _divisor(node: Any, kind: str) -> Any:
     if kind.startswith("Div"):
         other = node._saved_other
         if isinstance(other, Tensor) and (other.numel() != 1 or other.requires_grad):

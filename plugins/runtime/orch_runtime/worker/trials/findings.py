@@ -67,6 +67,11 @@ class LoopEvidence(Evidence):
         return frozenset({self.split[0], *(mean.removeprefix(MEAN) for mean in means)} - {"", SAMPLES, SUM, WEIGHED})
 
     @cached_property
+    def extremes(self) -> frozenset[str]:
+        """The names of the values whose rule is the maximum or the minimum of the parts."""
+        return frozenset(name for name, rules in self.part_rules.items() if rules and rules[0] in ("max", "min"))
+
+    @cached_property
     def _known_shapes(self) -> dict[tuple[Any, ...], Any]:
         """A cache of what these rules make of shapes. Most loops read a size in every step, and it rarely changes."""
         return {}

@@ -15,7 +15,6 @@ from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.loop_body import ITEMS, Body
 from orch_runtime.worker.user_code.script_code import is_own_module, package_of
 from orch_runtime.worker.variables import variable_liveness
-from orch_runtime.worker.variables.variable_holders import Variables
 from orch_runtime.worker.variables.variable_liveness import Access
 from orch_runtime.worker.variables.variable_table import SCALARS
 
@@ -44,11 +43,10 @@ class Callers(NamedTuple):
         """Search the stack from `frame` outwards. In a replay, the body has a frame of its own."""
         helpers: list[FrameType] = []
         for caller in frame_variables.callers(frame):
-            if caller.f_globals is body.frame.f_globals and (
-                ITEMS in caller.f_locals if is_replay else caller is body.frame
-            ):
+            is_in_loop_module = caller.f_globals is body.frame.f_globals
+            if is_in_loop_module and (ITEMS in caller.f_locals if is_replay else caller is body.frame):
                 return cls(caller, helpers)
-            if caller.f_globals is body.frame.f_globals or is_own_module(caller.f_globals.get("__name__", "")):
+            if is_in_loop_module or is_own_module(caller.f_globals.get("__name__", "")):
                 helpers.append(caller)
         raise AssertionError("the body of the training loop is not running")
 
@@ -116,10 +114,11 @@ def places_in(frame: FrameType, accesses: Collection[Access], where: str = "") -
 
 def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[str, Place]]:
     known = frame.f_locals
+    free = frame.f_code.co_freevars
     for name, *keys in _in_order(frozenset(accesses)):
-        if name not in known or name in frame.f_code.co_freevars:
+        if name not in known or name in free:
             continue
-        holder: Any = known if known is frame.f_globals else Variables(frame)
+        holder: Any = known
         key = name
         value = known[name]
         while keys:
@@ -131,10 +130,12 @@ def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[st
             key = keys.pop(0)
             value = inside[key]
             name = f"{name}.{key}"
-        if isinstance(value, MutableMapping):
+        if isinstance(value, Tensor):
+            yield name, Place(holder, key, value, bool(keys) and keys[0] in MEASURES)
+        elif isinstance(value, MutableMapping):
             yield from ((f"{name}.{item}", Place(value, item, value[item])) for item in value)
         else:
-            yield name, Place(holder, key, value, isinstance(value, Tensor) and bool(keys) and keys[0] in MEASURES)
+            yield name, Place(holder, key, value)
 
 
 @functools.cache

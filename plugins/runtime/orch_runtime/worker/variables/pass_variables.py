@@ -6,10 +6,11 @@ changes inside large arrays and containers, until a repeated pass has shown that
 """
 
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
-from operator import is_
+from operator import call, is_
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -143,8 +144,7 @@ class _LastingSnapshot(Snapshot):
             return bool(data) and any(path[:length] in data for length in range(2, len(path) + 1))
 
         self._holders = {path: holder for path, holder in table.holders.items() if not is_in_data(path)}
-        self._dictionaries = [holder for holder in self._holders.values() if isinstance(holder, dict)]
-        self._others = [holder for holder in self._holders.values() if not isinstance(holder, dict | tuple)]
+        self._readers = [_reader(holder) for holder in self._holders.values() if not isinstance(holder, tuple)]
         self._items = {path: dict(_items(holder)) for path, holder in self._holders.items()}
         self._values = self._present_values()
         self._marks = {
@@ -154,8 +154,7 @@ class _LastingSnapshot(Snapshot):
         }
 
     def _present_values(self) -> list[Any]:
-        others = (value for holder in self._others for _, value in _items(holder))
-        return [*chain.from_iterable(map(dict.values, self._dictionaries)), *others]
+        return [*chain.from_iterable(map(call, self._readers))]
 
     def _has_same_values(self) -> bool:
         values = self._present_values()
@@ -219,6 +218,17 @@ class _LastingSnapshot(Snapshot):
 def _items(holder: Any) -> Iterable[tuple[Any, Any]]:
     items: Iterable[tuple[Any, Any]] = enumerate(holder) if isinstance(holder, list | tuple) else holder.items()
     return items
+
+
+def _reader(holder: Any) -> Callable[[], Iterable[Any]]:
+    """Return the fastest function that lists the present values in `holder`."""
+    if isinstance(holder, dict):
+        return partial(dict.values, holder)
+    if isinstance(holder, list):
+        return holder.__iter__
+    if isinstance(holder, SomeVariables):
+        return holder.values
+    return lambda: [value for _, value in holder.items()]
 
 
 def _is_same(now: Any, before: Any) -> bool:

@@ -5,6 +5,7 @@ import functools
 import json
 import random
 from collections.abc import Iterable, Mapping
+from itertools import repeat
 from types import (
     FrameType,
     MemberDescriptorType,
@@ -45,6 +46,10 @@ class SomeVariables:
         namespace = self.namespace
         values = [(name, namespace[name]) for name in self._names if name in namespace]
         return [(name, value.__self__ if type(value) is MethodType else value) for name, value in values]
+
+    def values(self) -> Iterable[Any]:
+        """Return what each variable refers to, and this object for a variable without a value."""
+        return map(self.namespace.get, self._names, repeat(self))
 
     def __setitem__(self, name: str, value: Any) -> None:
         self.namespace[name] = value

@@ -15,6 +15,9 @@ from orch_runtime.worker.user_code.syntax_trees import parsed, scope_of
 Access = tuple[Any, ...]  # a variable, then attribute names and constant keys: outputs.logits, batch["labels"]
 Position = tuple[int, int]  # line and column
 
+#: The results of :func:`read_later`, each with its code, so that no other object gets that id.
+_later_reads: dict[tuple[int, int], tuple[frozenset[Access], CodeType]] = {}
+
 
 def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[Access]:
     """Return the variables, attributes and items whose values `frame` may still read after its current call.
@@ -27,13 +30,12 @@ def read_later(frame: FrameType, function: CodeType | None = None) -> frozenset[
     `frame` may be running code that was extracted from a function, such as a loop's body. In that case pass the
     original code object as `function`, so that its source is analysed.
     """
-    return _read_later(function or frame.f_code, frame.f_code, frame.f_lasti)
-
-
-@functools.cache
-def _read_later(function: CodeType, code: CodeType, instruction: int) -> frozenset[Access]:
-    at = _position(code, instruction)
-    return _read_after(function, at, at)
+    code = frame.f_code
+    key = id(code), frame.f_lasti  # hashing a code object takes as long as the script is
+    if key not in _later_reads:
+        at = _position(code, frame.f_lasti)
+        _later_reads[key] = _read_after(function or code, at, at), code
+    return _later_reads[key][0]
 
 
 def read_after_loop(function: CodeType, loop: ast.For) -> frozenset[Access]:
