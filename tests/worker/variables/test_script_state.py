@@ -89,3 +89,26 @@ def test_a_mapped_file_that_another_program_changes_is_no_part_of_the_state(tmp_
     variables["own"] += 1
     assert variables["item"][0].all()
     assert [*state.state_dict()["changes"]] == [("script", "own")]
+
+
+def test_a_list_of_prepared_weights_adds_no_copy_of_them_to_the_state():
+    def prepared():
+        net = torch.nn.Linear(256, 256).requires_grad_(False)
+        variables = {"groups": [{"params": [*net.parameters()], "scale": 1}]}
+        objects = ScriptObjects({"script": variables})
+        objects.extend({}, (), (), [*net.parameters()])
+        state = ScriptState(objects)
+        state.begin()
+        return net, variables, state
+
+    net, variables, state = prepared()
+    net.weight.add_(1)
+    assert state.state_dict()["changes"] == {}
+
+    variables["groups"][0]["scale"] = 2
+    sent = encode(state.state_dict())
+    assert sent.nbytes < net.weight.nbytes / 10
+    net, variables, state = prepared()
+    state.load_state_dict(decode(sent))
+    (group,) = variables["groups"]
+    assert (group["scale"], group["params"][0] is net.weight) == (2, True)

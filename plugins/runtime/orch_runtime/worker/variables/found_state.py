@@ -25,7 +25,7 @@ from orch_runtime.worker.user_code.script_code import is_own, script_frames
 from orch_runtime.worker.variables import object_changes
 from orch_runtime.worker.variables.object_blueprints import Blueprint, NoBlueprint, build, describe, is_trained
 from orch_runtime.worker.variables.object_changes import BIND, OVERWRITE, UNSENDABLE
-from orch_runtime.worker.variables.script_state import ScriptState, fingerprint_of, listed
+from orch_runtime.worker.variables.script_state import ScriptState, listed
 from orch_runtime.worker.variables.script_variables import ScriptObjects, scope_name, scopes_of
 from orch_runtime.worker.variables.variable_liveness import unread_variables
 from orch_runtime.worker.variables.variable_table import SCALARS, Entry, Kind, Path, Table
@@ -84,7 +84,7 @@ class FoundState(ScriptState):
             object_changes.apply(self.objects.table(), {path: (BIND, value) for path, value in values.items()})
 
     def _has_changed(self, path: Path, entry: Entry) -> bool:
-        return path not in self._initial or self._initial[path][0] != fingerprint_of(entry)
+        return path not in self._initial or self._initial[path][0] != self._fingerprint(entry)
 
     def check_arrival(self) -> None:
         """Release the state that was loaded last. Raises LoopError if it lacked something that training has changed."""

@@ -5,18 +5,21 @@ This would stop working on a worker that received a list of copies. So the sende
 already has, and the receiver puts its own objects into the list.
 """
 
+import copy
 import weakref
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from orch_runtime.worker.variables.object_changes import COPIED_ITEMS, NESTED_ITEMS, is_equal, overwrite
 from orch_runtime.worker.variables.variable_table import SCALARS, Kind, Path, Table
 
 MAX_DEPTH = 3
+SAVED: Path = ("saved elsewhere",)  # in a link, for an item of which only a stand-in is sent
 
 type Keys = tuple[Any, ...]  # the indices and keys that lead from a value to one of its items
 #: For an item: its keys when training began, if it was there, and its own path in the table, if it has one.
@@ -58,6 +61,25 @@ class NestedItems:
         return {keys: reference() for keys, reference in self._initial.get(path, {}).items()}
 
 
+def without_saved(value: Any, own: Any, links: Links, is_saved: Callable[[Any], bool]) -> tuple[Any, Links]:
+    """Return `value` and its `links` with stand-ins for the tensors that the state has anyway, such as the weights.
+
+    `own` is the script's collection, of which `value` may be an earlier copy.
+    """
+    saved = {keys for keys, item in _nested(own) if keys in links and links[keys][0] is not None and is_saved(item)}
+    holders = {keys[:length] for keys in saved for length in range(len(keys))}
+
+    def replaced(item: Any, keys: Keys) -> Any:
+        if keys in saved:
+            return torch.empty(0)
+        if keys not in holders:
+            return item
+        items = {key: replaced(inner, (*keys, key)) for key, inner in _items(item)}
+        return _with_items(item if isinstance(item, tuple) else copy.copy(item), items)
+
+    return replaced(value, ()), links | {keys: (links[keys][0], SAVED) for keys in saved}
+
+
 def relink(table: Table, path: Path, links: Links, originals: Mapping[Any, Any]) -> None:
     """Make a collection received from another worker refer to this worker's own objects instead of to copies.
 
@@ -67,6 +89,8 @@ def relink(table: Table, path: Path, links: Links, originals: Mapping[Any, Any])
     def linked(value: Any, keys: Keys) -> Any:
         first, name = links.get(keys, (None, None))
         original = originals.get(first)
+        if name == SAVED and original is not None:
+            return original
         named = table.entries.get(name or ())
         if original is not None and (is_equal(original, value) or overwrite(original, value)):
             if name and named and named.value is not original and name not in table.weights:
@@ -75,14 +99,19 @@ def relink(table: Table, path: Path, links: Links, originals: Mapping[Any, Any])
         if named is not None:
             return named.value
         items = {key: new for key, item in _items(value) if (new := linked(item, (*keys, key))) is not item}
-        if items and isinstance(value, tuple):
-            return tuple.__new__(type(value), (items.get(index, item) for index, item in enumerate(value)))
-        for key, item in items.items():
-            value[key] = item
-        return value
+        return _with_items(value, items)
 
     if (entry := table.entries.get(path)) is not None and (whole := linked(entry.value, ())) is not entry.value:
         table.rebind(path, whole)
+
+
+def _with_items(collection: Any, items: Mapping[Any, Any]) -> Any:
+    """Set `items` in `collection` and return it, or return a new tuple that has them."""
+    if items and isinstance(collection, tuple):
+        return tuple.__new__(type(collection), (items.get(index, item) for index, item in enumerate(collection)))
+    for key, item in items.items():
+        collection[key] = item
+    return collection
 
 
 def _nested(value: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Any]]:

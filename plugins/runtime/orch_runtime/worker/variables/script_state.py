@@ -9,6 +9,7 @@ script up to the start of training, and so has all unchanged values.
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from itertools import chain, islice
 from types import FrameType
 from typing import Any
@@ -20,7 +21,7 @@ from orch_runtime.worker.state.prepared import EarlierPart
 from orch_runtime.worker.variables import object_changes
 from orch_runtime.worker.variables.dormant_containers import DormantContainers, QuickSnapshot
 from orch_runtime.worker.variables.mapped_files import is_in_file
-from orch_runtime.worker.variables.nested_items import NestedItems, relink
+from orch_runtime.worker.variables.nested_items import NestedItems, relink, without_saved
 from orch_runtime.worker.variables.object_changes import (
     BIND,
     COPIED_BYTES,
@@ -71,10 +72,13 @@ class ScriptState:
         entries = table.entries
         self._nested = NestedItems(table)
         self._objects.initial_ids = table.ids
-        self._initial = {path: (fingerprint_of(entry), id(entry.value)) for path, entry in entries.items()}
+        self._initial = {path: (self._fingerprint(entry), id(entry.value)) for path, entry in entries.items()}
         self._small = {
             path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
         }
+
+    def _fingerprint(self, entry: Entry) -> Any:
+        return fingerprint_of(entry, self._objects.filter.is_prepared)
 
     def backdate(self, earlier: Mapping[Path, Any], now: Mapping[Path, Any]) -> None:
         """Mark variables that changed before tracking began, so that they are saved like those that training changes.
@@ -101,7 +105,7 @@ class ScriptState:
         table = self._objects.table()
         self._held = None
         entries = table.entries
-        self._set_up = {path: fingerprint_of(entry) for path, entry in entries.items() if path not in self._initial}
+        self._set_up = {path: self._fingerprint(entry) for path, entry in entries.items() if path not in self._initial}
         self._objects.loop_ids = table.ids
         self.has_begun_loop = True
 
@@ -158,7 +162,7 @@ class ScriptState:
             entry = original
             if held is not None and entry.kind is Kind.VALUE and held.table.entries.get(path) is entry:
                 entry = entry._replace(value=held.before(path))
-            if self._is_left_out(path, entry) or (present := fingerprint_of(entry)) == fingerprint:
+            if self._is_left_out(path, entry) or (present := self._fingerprint(entry)) == fingerprint:
                 continue
             defaults += [path] if self._set_up.get(path) == present else []
             operation, value = object_changes.change_to(entry)
@@ -166,7 +170,7 @@ class ScriptState:
                 operation = UNSENDABLE
                 value = None
             if operation == BIND and (item_links := self._nested.links(path, original.value, paths)):
-                links[path] = item_links
+                value, links[path] = without_saved(value, original.value, item_links, self._objects.filter.is_prepared)
             changes[path] = OVERWRITE if operation == BIND and id(original.value) == identity else operation, value
         return {"changes": changes, "defaults": defaults, "moved": sorted(moved, key=str), "links": links}
 
@@ -298,14 +302,17 @@ def _is_small(entry: Entry) -> bool:
     return entry.kind is Kind.VALUE and not is_long and object_changes.can_send(entry.value, TEMPORARY_BYTES)
 
 
-def fingerprint_of(entry: Entry) -> Any:
+def fingerprint_of(entry: Entry, is_saved: Callable[[Any], bool] = lambda _: False) -> Any:
+    """Return a value that changes with `entry`. The tensors that `is_saved` accepts count only by their identity."""
     if entry.kind is Kind.VALUE:
-        return _summary(entry.value)
+        return _summary(is_saved, entry.value)
     return entry.kind, id(entry.value) if entry.kind is Kind.OPAQUE else entry.detail
 
 
-def _summary(value: Any) -> Any:
+def _summary(is_saved: Callable[[Any], bool], value: Any) -> Any:
     """Return a fingerprint of a number, tensor, array or collection. A large value is read only in part."""
+    if isinstance(value, Tensor) and is_saved(value):  # as in a list of the trained parameters
+        return id(value)
     if isinstance(value, Tensor | np.ndarray) and is_in_file(value):
         return value.shape
     if isinstance(value, Tensor):  # a change through `.data` does not count as a version
@@ -316,7 +323,7 @@ def _summary(value: Any) -> Any:
         items = value.values() if isinstance(value, dict) else value
         is_flat = len(value) <= MANY * MANY and all(type(item) in (int, float) for item in islice(items, 3))
         some = items if is_flat or len(value) <= MANY else chain(islice(items, 16), islice(reversed(items), 16))
-        return len(value), hash(tuple(map(_summary, some)))
+        return len(value), hash(tuple(map(partial(_summary, is_saved), some)))
     if isinstance(value, set | frozenset):
         return len(value), hash(frozenset(value))
     return repr(value) if type(value) in SCALARS or isinstance(value, np.generic) else id(value)
