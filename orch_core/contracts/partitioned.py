@@ -111,13 +111,13 @@ class PartitionedState[T](ABC):
         """Raise ConfigurationError if the script's set-up has done something that cannot apply to the blocks."""
 
     def check_handle(self) -> None:
-        """Call :func:`warn` if the script has written to the handle. Every process calls this after each step."""
+        """Raise ConfigurationError if the script has written to the handle. Each process calls this after a step."""
 
     def accept_handle(self) -> None:
         """Take note that the writes to the handle so far were not the script's, as when a checkpoint is restored."""
 
     def check_options(self, options: Mapping[str, Any]) -> None:
-        """Call :func:`warn` for settings that :meth:`update` ignores. Every process calls this before each update.
+        """Raise ConfigurationError for settings that :meth:`update` cannot apply. This precedes every update.
 
         Args:
             options: The handle's parameter group in the script's optimizer.
@@ -189,7 +189,7 @@ def may_omit_blocks() -> bool:
 
 
 def warn(text: str) -> None:
-    """Report that something that the script does has no effect on a partitioned state, even on an unprepared one.
+    """Give a notice about a partitioned state, even an unprepared one. If the result would be wrong, raise instead.
 
     Args:
         text: A sentence with a remedy. A job prints each text once, and lists it in its status and its summary.

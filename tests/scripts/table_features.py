@@ -1,8 +1,7 @@
-"""A model whose features share one EmbeddingCollection, in a script that gives orch three reasons for a warning."""
+"""A model whose features share one EmbeddingCollection, and whose rows take a setting from the optimizer."""
 
 import torch
 import torch._dynamo  # optimizers import it, slowly; here the fork server does that once for all workers
-from torch import nn
 
 import orch_core as orch
 from orch_sync_paramserver import EmbeddingCollection, Feature
@@ -28,7 +27,7 @@ def make_layer():
     return EmbeddingCollection(FEATURES, WIDTH, optimizer="adagrad", initial_accumulator_value=0.1)
 
 
-def train(run, layer, after=lambda: None, **settings):
+def train(run, layer, **settings):
     optimizer = torch.optim.Adagrad(layer.parameters(), lr=0.1, initial_accumulator_value=0.1, **settings)
     run.prepare(layer, optimizer)
     for _ in run.epochs(EPOCHS):
@@ -36,13 +35,12 @@ def train(run, layer, after=lambda: None, **settings):
             optimizer.zero_grad()
             loss_of(layer(inputs_of(batch))).backward()
             optimizer.step()
-            after()
 
 
 def main():
     run = orch.init()
     layer = make_layer()
-    train(run, layer, lambda: nn.init.constant_(layer.handle, 1), lr_decay=0.1)
+    train(run, layer, lr_decay=0.1)
 
 
 if __name__ == "__main__":

@@ -59,15 +59,11 @@ def test_the_guides_example_scores_two_samples():
 
 @pytest.mark.live
 @pytest.mark.proves("server-held tables")
-def test_a_job_with_a_collection_survives_a_servers_death_and_prints_each_warning_once(tmp_path):
+def test_a_job_with_a_collection_survives_a_servers_death(tmp_path):
     options = ["--coordinators=1", "--sync=paramserver", "--sync-opt=servers=2"]
     env = {"ORCH_FAILPOINTS": "blocks-pushed:6:kill@s1.1"}
     ended = run_job(tmp_path, SCRIPT, workers=2, shards=3, options=options, env=env)
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary["weights_sha256"] == plain_weights(SCRIPT, shards=3)
     assert (ended.summary["lost_steps"], len(ended.summary["recoveries"])) == (0, 1)
-    printed = "".join(path.read_text() for path in tmp_path.glob("**/logs/[ws]*.out"))
-    texts = ("created without init=", "lr_decay does not apply", "has written to the parameter")
-    assert [printed.count(text) for text in texts] == [1, 1, 1]
-    assert [str(ended.summary["warnings"]).count(text) for text in texts] == [1, 1, 1]
-    assert len(ended.summary["warnings"]) == len(texts)
+    assert ended.summary["warnings"] == []

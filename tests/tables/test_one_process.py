@@ -131,7 +131,7 @@ def test_a_fused_optimizer_unscales_the_row_gradients_and_skips_an_overflow(alon
     run = alone(shards=2)
     table = small_table()
     expected = after_sgd(rows_of(table), mean_square, steps=2)
-    optimizer = torch.optim.AdamW(table.parameters(), lr=0.1, fused=True)
+    optimizer = torch.optim.AdamW(table.parameters(), lr=0.1, weight_decay=0, fused=True)
     scaler = torch.amp.GradScaler("cpu")
     run.prepare(table, optimizer, scaler)
     for epoch in run.epochs(3):
@@ -184,7 +184,7 @@ def test_a_non_finite_gradient_of_an_embedding_table_row_stops_the_job(alone):
 MISUSES = {
     "only be scaled as a whole": lambda table: {"after": lambda: nn.utils.clip_grad_value_(table.parameters(), 0.01)},
     "keep it for one step only": lambda table: {"steps": 2, "zeroes": False},
-    "uses its parameter directly": lambda table: {
+    "uses its parameter `handle` directly": lambda table: {
         "loss_of": lambda ids: table(ids).mean() + 1e-6 * sum(weight.square().sum() for weight in table.parameters())
     },
     "would never be updated": lambda table: {"optimizer": torch.optim.SGD([{"params": []}])},

@@ -1,9 +1,10 @@
-"""What a script does to a server-held table takes effect, or orch says that it does not.
+"""What a script does to a server-held table takes effect, or is refused.
 
 PYTEST_DONT_REWRITE: the loops' bodies are compiled from this file again.
 """
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -64,43 +65,102 @@ def train_plainly(layer, optimizer, steps=3):
     return layer.weight.detach()
 
 
-@pytest.fixture
-def warned(capfd):
-    """Provide a function that checks that orch has printed exactly one line for each of the given texts."""
+def refused(text):
+    return pytest.raises((ConfigurationError, LoopError), match=text)
 
-    def check(*texts):
-        lines = [line for line in capfd.readouterr().err.splitlines() if line.startswith("orch: ")]
-        assert len(lines) == len(texts), lines
-        assert all(text in line for text, line in zip(texts, lines, strict=True)), lines
 
-    return check
+@pytest.fixture(autouse=True)
+def no_notice(capfd):
+    """Check that a test's script gets no notice, because a table has nothing between a right result and an error."""
+    yield
+    assert [line for line in capfd.readouterr().err.splitlines() if line.startswith("orch: ")] == []
 
 
 # ---------------------------------------------------------------- initial rows
 
 
-def test_tables_without_init_get_one_warning_and_the_rows_of_a_deviation_of_one(alone, warned):
+def test_tables_without_init_have_the_rows_of_a_deviation_of_one(alone):
     rows = []
-    for init, texts in ((None, ["created without init="]), (1.0, [])):
+    for init in (None, 1.0):
         run = alone()
         layers = [table(init=init), table(init=init)]
         train(run, layers)
         rows.append(layers[1](ALL))
-        warned(*texts)
     assert torch.equal(*rows)
 
 
-def test_init_functions_that_share_a_loop_variable_get_a_warning(alone, warned):
+def with_padding_row(weight):
+    weight.data.copy_(WEIGHT * 2)
+    weight.data[1].zero_()
+
+
+INITIALIZERS = {
+    "constant": lambda weight: nn.init.constant_(weight, 0.25),
+    "zeros": nn.init.zeros_,
+    "scaled": lambda weight: weight.data.mul_(0.5).add_(1),
+    "assigned data": lambda weight: setattr(weight, "data", -WEIGHT),
+    "one row": with_padding_row,
+}
+
+
+@pytest.mark.parametrize("initializer", INITIALIZERS)
+def test_a_table_that_model_apply_initializes_trains_like_a_plain_layer(alone, initializer):
+    def initialize(module):
+        if isinstance(module, nn.Embedding):
+            INITIALIZERS[initializer](module.weight)
+
     run = alone()
-    train(run, [table(init=lambda ids: weight[ids]) for weight in (WEIGHT, -WEIGHT)])  # noqa: B023
-    warned("returns other rows than when the layer was created")
+    layer = table().apply(initialize)
+    train(run, [layer])
+    expected = plain().apply(initialize)
+    torch.testing.assert_close(layer(ALL), train_plainly(expected, optim.SGD(expected.parameters(), lr=0.1)))
 
 
-def test_a_frozen_table_whose_init_function_follows_trained_weights_gets_a_warning(alone, warned):
+@pytest.mark.parametrize(
+    "draw",
+    [
+        lambda weight: nn.init.normal_(weight, mean=1.0, std=0.02),
+        lambda weight: weight.data.uniform_(-0.1, 0.3),
+        nn.init.xavier_uniform_,
+        nn.init.kaiming_normal_,
+    ],
+)
+def test_random_initial_rows_have_the_distribution_of_a_plain_layer(draw):
+    layer = servers.Embedding(4000, 16, optimizer="sgd")
+    expected = nn.Embedding(4000, 16)
+    draw(layer.weight)
+    draw(expected.weight)
+    quantiles = torch.tensor([0.02, 0.2, 0.5, 0.8, 0.98])
+    with torch.no_grad():
+        found = layer(torch.arange(4000)).quantile(quantiles)
+        torch.testing.assert_close(found, expected.weight.quantile(quantiles), rtol=0, atol=0.1 * expected.weight.std())
+
+
+@pytest.mark.parametrize("use", [torch.sum, nn.init.orthogonal_, lambda weight: torch.ones(2, 3) @ weight.T])
+def test_a_use_of_the_weight_that_needs_all_rows_is_refused(use):
+    with refused("no process has all of its rows"):
+        use(table().weight)
+
+
+def test_freezing_the_weight_freezes_the_rows(alone):
+    run = alone()
+    layer = table()
+    layer.weight.requires_grad = False
+    train(run, [plain(), layer])
+    assert torch.equal(layer(ALL), WEIGHT)
+
+
+def test_init_functions_that_share_a_loop_variable_are_refused(alone):
+    run = alone()
+    with refused("returns other rows than when the layer was created"):
+        train(run, [table(init=lambda ids: weight[ids]) for weight in (WEIGHT, -WEIGHT)])  # noqa: B023
+
+
+def test_a_frozen_table_whose_init_function_follows_trained_weights_is_refused(alone):
     run = alone()
     trained = plain()
-    train(run, [trained, table(init=trained.weight.detach().__getitem__).requires_grad_(False)])
-    warned("returns other rows than when the layer was created")
+    with refused("returns other rows than when the layer was created"):
+        train(run, [trained, table(init=trained.weight.detach().__getitem__).requires_grad_(False)])
 
 
 @pytest.mark.parametrize(
@@ -118,25 +178,24 @@ def test_an_assignment_that_would_not_reach_the_rows_is_refused(assign):
         assign(table())
 
 
-def test_reset_parameters_gets_a_warning_only_once_training_has_begun(alone, warned):
+@pytest.mark.parametrize("reset", [lambda layer: layer.reset_parameters(), lambda layer: nn.init.ones_(layer.weight)])
+def test_a_reset_is_refused_only_once_training_has_begun(alone, reset):
     run = alone()
     layer = table()
-    layer.reset_parameters()
+    reset(layer)
     train(run, [layer])
-    warned()
-    layer.reset_parameters()
-    warned("does not reset the rows")
+    with refused("after training has begun"):
+        reset(layer)
 
 
-def test_restoring_only_the_dense_weights_gets_a_warning_once_training_has_begun(alone, warned):
+def test_restoring_only_the_dense_weights_is_refused_once_training_has_begun(alone):
     run = alone()
     model = nn.Sequential(table(), nn.Linear(3, 3))
     saved = servers.dense_state_dict(model)
     model.load_state_dict(saved, strict=False)
     train(run, [model])
-    warned()
-    model.load_state_dict(saved, strict=False)
-    warned("so the model mixes two states")
+    with refused("so the model would mix two states"):
+        model.load_state_dict(saved, strict=False)
 
 
 # ---------------------------------------------------------------- writes through parameters()
@@ -150,26 +209,46 @@ WRITES = {  # none of them changes the handle's values
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_a_write_through_parameters_gets_one_warning(alone, warned, write):
+def test_a_write_through_parameters_is_refused(alone, write):
     run = alone()
     layers = [table(), table()]
-    train(run, layers, after=lambda: [WRITES[write](layer.handle) for layer in layers])
-    warned(WRITTEN)
+    with refused(WRITTEN):
+        train(run, layers, after=lambda: [WRITES[write](layer.handle) for layer in layers])
 
 
-@pytest.mark.parametrize("is_prepared", [True, False])
-def test_a_moving_average_of_a_table_gets_a_warning(alone, warned, is_prepared):
+def test_a_prepared_moving_average_of_a_table_is_refused(alone):
     run = alone()
     layer, average = table(), table()
-    others = [average] * is_prepared
-    train(run, [layer], None, *others, after=lambda: average.handle.data.lerp_(layer.handle.data, 0.1))
-    if not is_prepared:  # orch meets this table only when the script calls it
-        warned()
+    with refused(WRITTEN):
+        train(run, [layer], None, average, after=lambda: average.handle.data.lerp_(layer.handle.data, 0.1))
+
+
+def test_an_unprepared_moving_average_of_a_table_is_refused_when_it_is_called(alone):
+    run = alone()
+    layer, average = table(), table()
+    train(run, [layer], after=lambda: average.handle.data.lerp_(layer.handle.data, 0.1))
+    with refused(WRITTEN):
         average(ALL)
-    warned(WRITTEN)
 
 
-def test_reading_and_moving_a_table_and_resuming_its_job_are_no_writes(alone, warned, tmp_path):
+def test_a_penalty_on_the_parameters_that_are_named_weight_is_refused(alone):
+    run = alone()
+    model = nn.Sequential(table(), nn.Linear(3, 3))
+
+    def penalized(ids):
+        return model(ids) + sum(weight.square().sum() for name, weight in model.named_parameters() if "weight" in name)
+
+    optimizer = optim.SGD(model.parameters(), lr=0.1)
+    run.prepare(model, optimizer)
+    with refused("the loss uses its parameter `handle` directly"):
+        for _ in run.epochs(1):
+            for ids in run.loader(IDS, len(IDS)):
+                optimizer.zero_grad()
+                penalized(ids).mean().backward()
+                optimizer.step()
+
+
+def test_reading_and_moving_a_table_and_resuming_its_job_are_no_writes(alone, tmp_path):
     for steps, resume in ((2, ()), (4, (NEWEST,))):
         run = alone(checkpoint=str(tmp_path), resume=resume)
         layer = table().to("cpu").double().float()
@@ -179,7 +258,6 @@ def test_reading_and_moving_a_table_and_resuming_its_job_are_no_writes(alone, wa
             rows = layer(ALL)
     expected = plain()
     torch.testing.assert_close(rows, train_plainly(expected, optim.SGD(expected.parameters(), lr=0.1), steps=4))
-    warned()
 
 
 # ---------------------------------------------------------------- the optimizer
@@ -190,48 +268,68 @@ SETTINGS = [  # the rows' optimizer, the script's optimizer, and a setting with 
     ("adagrad", optim.Adagrad, "eps", 0.1, 1e-10),
     ("adam", optim.SparseAdam, "betas", (0.5, 0.6), (0.9, 0.999)),
     ("adam", optim.SparseAdam, "eps", 0.1, 1e-8),
-    ("sgd", optim.SGD, "momentum", 0.9, 0),
-    ("sgd", optim.SGD, "weight_decay", 0.1, 0),
 ]
 
 
 @pytest.mark.parametrize(("name", "kind", "setting", "value", "default"), SETTINGS)
-def test_rows_keep_the_layers_settings_with_a_warning_unless_the_layer_was_given_them(
-    alone, warned, name, kind, setting, value, default
+def test_rows_follow_the_optimizers_settings_unless_the_layer_was_given_its_own(
+    alone, name, kind, setting, value, default
 ):
-    for given in (None, default, value) if name != "sgd" else (None, default):
+    for given in (None, default, value):
         run = alone()
         layers = [table(name, **{setting: given}) for _ in range(2)]
         train(run, layers, kind(nn.ModuleList(layers).parameters(), lr=0.1, **{setting: value}))
         expected = plain()
-        train_plainly(expected, kind(expected.parameters(), lr=0.1, **{setting: default if given is None else given}))
+        train_plainly(expected, kind(expected.parameters(), lr=0.1, **{setting: value if given is None else given}))
         torch.testing.assert_close(layers[0](ALL), expected.weight)
-        warned(*[f"the optimizer's {setting} does not apply"] * (given is None))
 
 
-def test_betas_that_a_schedule_cycles_get_one_warning(alone, warned):
+@pytest.mark.parametrize("setting", ["momentum", "weight_decay"])
+def test_a_setting_that_rows_cannot_have_is_refused_unless_the_layer_declines_it(alone, setting):
+    run = alone()
+    layer = table(**{setting: 0})
+    train(run, [layer], optim.SGD(layer.parameters(), lr=0.1, **{setting: 0.5}))
+    expected = plain()
+    torch.testing.assert_close(layer(ALL), train_plainly(expected, optim.SGD(expected.parameters(), lr=0.1)))
+
+    run = alone()
+    layer = table()
+    with refused(f"give the layer {setting}=0"):
+        train(run, [layer], optim.SGD(layer.parameters(), lr=0.1, **{setting: 0.5}))
+
+
+def test_rows_follow_the_betas_that_a_schedule_cycles(alone):
+    def cycled(layer):
+        optimizer = optim.SparseAdam(layer.parameters())
+        return optimizer, optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10)
+
     run = alone()
     layer = table("adam")
-    optimizer = optim.Adam(layer.parameters())
-    schedule = optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=10)
+    optimizer, schedule = cycled(layer)
     train(run, [layer], optimizer, schedule, after=schedule.step)
-    warned("betas does not apply")
+    expected = plain()
+    optimizer, schedule = cycled(expected)
+    for _ in range(3):
+        train_plainly(expected, optimizer, steps=1)
+        schedule.step()
+    torch.testing.assert_close(layer(ALL), expected.weight)
 
 
 @pytest.mark.parametrize("setting", ["weight_decay", "amsgrad"])
-def test_a_setting_that_changes_during_training_gets_a_warning(alone, warned, setting):
+def test_a_setting_that_rows_cannot_have_is_refused_in_mid_training(alone, setting):
     run = alone()
     layer = table("adam")
     optimizer = optim.Adam(layer.parameters())
-    train(run, [layer], optimizer, after=lambda: optimizer.param_groups[0].update({setting: True}))
-    warned(f"{setting} does not apply")
+    with refused(f"{setting} cannot apply"):
+        train(run, [layer], optimizer, after=lambda: optimizer.param_groups[0].update({setting: True}))
 
 
-def test_the_settings_of_another_kind_of_optimizer_get_no_warning(alone, warned):
+def test_rows_ignore_the_settings_of_another_kind_of_optimizer(alone):
     run = alone()
     layer = table("adagrad")
-    train(run, [layer], optim.Adam(layer.parameters(), betas=(0.5, 0.6)))
-    warned()
+    train(run, [layer], optim.Adam(layer.parameters(), lr=0.1, eps=0.5))
+    expected = plain()
+    torch.testing.assert_close(layer(ALL), train_plainly(expected, optim.Adagrad(expected.parameters(), lr=0.1)))
 
 
 @pytest.mark.parametrize("diagnostics", [True, False])
@@ -251,26 +349,26 @@ STATE_CHANGES = {
 
 @pytest.mark.parametrize("change", STATE_CHANGES)
 @pytest.mark.parametrize("name", ["adam", "sgd"])
-def test_a_change_of_the_optimizers_state_gets_a_warning_if_the_rows_have_state(alone, warned, change, name):
+def test_a_change_of_the_optimizers_state_is_refused_if_the_rows_have_state(alone, change, name):
     run = alone()
     model = nn.ModuleList([table(name), nn.Embedding(10, 3)])
     optimizer = optim.Adam(model.parameters())
-    train(run, [*model], optimizer, after=lambda: STATE_CHANGES[change](optimizer))
-    warned(*[STATE_MISSED] * (name == "adam"))
+    with refused(STATE_MISSED) if name == "adam" else nullcontext():
+        train(run, [*model], optimizer, after=lambda: STATE_CHANGES[change](optimizer))
 
 
 @pytest.mark.parametrize("is_in_set_up", [True, False])
-def test_writing_to_the_optimizer_state_of_a_handle_gets_a_warning(alone, warned, is_in_set_up):
+def test_writing_to_the_optimizer_state_of_a_handle_is_refused(alone, is_in_set_up):
     run = alone()
     layer = table("adagrad")
     optimizer = optim.Adagrad(layer.parameters())
     if is_in_set_up:
         optimizer.state[layer.handle]["sum"].fill_(0.1)
-    train(run, [layer], optimizer, after=lambda: is_in_set_up or optimizer.state[layer.handle]["sum"].zero_())
-    warned(STATE_MISSED)
+    with refused(STATE_MISSED):
+        train(run, [layer], optimizer, after=lambda: is_in_set_up or optimizer.state[layer.handle]["sum"].zero_())
 
 
-def test_a_warm_start_of_the_optimizer_gets_a_warning(alone, warned):
+def test_a_warm_start_of_the_optimizer_is_refused(alone):
     run = alone()
     earlier = [plain(), plain()]
     trained = optim.Adagrad(nn.ModuleList(earlier).parameters())
@@ -278,17 +376,17 @@ def test_a_warm_start_of_the_optimizer_gets_a_warning(alone, warned):
     layers = [table("adagrad"), plain()]
     optimizer = optim.Adagrad(nn.ModuleList(layers).parameters())
     optimizer.load_state_dict(trained.state_dict())
-    train(run, layers, optimizer)
-    warned(STATE_MISSED)
+    with refused(STATE_MISSED):
+        train(run, layers, optimizer)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("adam", optim.Adam), ("adagrad", optim.Adagrad)])
-def test_a_resume_is_no_change_of_the_optimizers_state(alone, warned, tmp_path, name, kind):
+def test_a_resume_is_no_change_of_the_optimizers_state(alone, tmp_path, name, kind):
     for steps, resume in ((2, ()), (4, (NEWEST,))):
         run = alone(checkpoint=str(tmp_path), resume=resume)
         model = nn.ModuleList([table(name), nn.Embedding(10, 3)])
         train(run, [*model], kind(model.parameters()), steps=steps)
-    warned()
+    assert run.step == 4
 
 
 @pytest.mark.parametrize(
@@ -300,15 +398,13 @@ def test_a_layer_refuses_a_setting_that_its_rows_cannot_have(options):
 
 
 @pytest.mark.parametrize(("norm_type", "has_table"), [(2, True), (1, True), ("inf", True), ("inf", False)])
-def test_clipping_gets_a_warning_if_it_takes_another_norm_of_a_table_than_the_2_norm(
-    alone, warned, norm_type, has_table
-):
+def test_clipping_is_refused_if_it_takes_another_norm_of_a_table_than_the_2_norm(alone, norm_type, has_table):
     run = alone()
     model = nn.ModuleList([nn.Embedding(10, 3), table()])
     clipped = model if has_table else model[0]
-    train(run, [*model], before=lambda: clip_grad_norm_(clipped.parameters(), 0.01, norm_type))
-    assert 0 < torch.linalg.vector_norm(model[0].weight.grad, float(norm_type)) <= 0.0101
-    warned(*["norm_type other than 2"] * (has_table and norm_type != 2))
+    with refused("norm_type other than 2") if has_table and norm_type != 2 else nullcontext():
+        train(run, [*model], before=lambda: clip_grad_norm_(clipped.parameters(), 0.01, norm_type))
+        assert 0 < torch.linalg.vector_norm(model[0].weight.grad, float(norm_type)) <= 0.0101
 
 
 # ---------------------------------------------------------------- loaders and exports

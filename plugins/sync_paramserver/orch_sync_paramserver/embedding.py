@@ -11,6 +11,7 @@ from orch_sync_paramserver.distinct_ids import distinct_ids, position_of
 from orch_sync_paramserver.initial_rows import Init, RowRange
 from orch_sync_paramserver.row_settings import RowSettings
 from orch_sync_paramserver.table_layer import TableLayer
+from orch_sync_paramserver.weight_stand_in import WeightStandIn
 
 
 class _Lookup(NamedTuple):
@@ -22,7 +23,10 @@ class _Lookup(NamedTuple):
 
 
 class _OneFeature(TableLayer):
-    """The common part of :class:`Embedding` and :class:`EmbeddingBag`."""
+    """The common part of :class:`Embedding` and :class:`EmbeddingBag`.
+
+    Both derive from PyTorch's layers, so that code which initializes modules by their type reaches them.
+    """
 
     def __init__(
         self,
@@ -43,19 +47,25 @@ class _OneFeature(TableLayer):
         settings = RowSettings(optimizer, eps, betas, lr_decay, initial_accumulator_value, momentum, weight_decay)
         super().__init__([rows], embedding_dim, settings)
         self.padding_idx = rows.padding_idx
+        # Code that inspects PyTorch's layers reads these. The gradient of the handle is dense.
+        vars(self).update(sparse=False, max_norm=None, norm_type=2.0, scale_grad_by_freq=False)
+
+    @property
+    def weight(self) -> Tensor:
+        """A tensor without values, through which the script may initialize or freeze the rows before training."""
+        return WeightStandIn(self.partitioned_state)
 
     def _look_up(self, ids: Tensor) -> _Lookup:
         distinct, indices = distinct_ids(ids, self.num_embeddings, self)
         return _Lookup(indices, self._pull(distinct), position_of(self.padding_idx, distinct))
 
 
-class Embedding(_OneFeature):
+class Embedding(_OneFeature, nn.Embedding):  # type: ignore[override]
     """A replacement for ``nn.Embedding(sparse=True)`` whose rows are partitioned and replicated over the servers.
 
     A call pulls only the rows that it needs. The layer's one small parameter stands for the table: give it to your
     optimizer as usual. That optimizer's ``step()`` then updates the rows, with the learning rate of the parameter's
-    group. The group's other settings do not apply to the rows, so orch warns if they differ from the defaults below and
-    the layer was not given its own.
+    group. If that optimizer is of the rows' kind, the group also supplies the settings that the layer was not given.
 
     Args:
         num_embeddings: The number of rows.
@@ -63,12 +73,12 @@ class Embedding(_OneFeature):
         padding_idx: The id of a row that gets no gradient, and that is zero unless `init` is a function.
         optimizer: The rows' optimizer: "sgd", "adagrad", or "adam", which is like ``torch.optim.SparseAdam``.
         init: The standard deviation of uniformly distributed initial values, or a function that returns the initial
-            rows for a tensor of ids. Each row must depend only on its id. Without it, the deviation is 1 and orch
-            warns, because code that initializes modules by their type does not reach the rows.
-        eps: The term that Adagrad or Adam adds to the denominator, by default as in PyTorch.
-        betas: Adam's decay rates, by default (0.9, 0.999).
-        lr_decay: The decay of Adagrad's learning rate, by default 0.
-        initial_accumulator_value: The value with which Adagrad's sums begin, by default 0.
+            rows for a tensor of ids. Each row must depend only on its id. By default the deviation is 1.
+            Calls such as ``nn.init.normal_(layer.weight)`` work too, before training.
+        eps: The term that Adagrad or Adam adds to the denominator.
+        betas: Adam's decay rates.
+        lr_decay: The decay of Adagrad's learning rate.
+        initial_accumulator_value: The value with which Adagrad's sums begin.
         momentum: Only 0, which confirms that the rows train without the momentum of the script's optimizer.
         weight_decay: Only 0, which confirms that the rows train without the weight decay of the script's optimizer.
 
@@ -86,7 +96,7 @@ class Embedding(_OneFeature):
         return F.embedding(*self._look_up(input))
 
 
-class EmbeddingBag(_OneFeature):
+class EmbeddingBag(_OneFeature, nn.EmbeddingBag):  # type: ignore[override]
     """A replacement for ``nn.EmbeddingBag(sparse=True)`` whose rows are partitioned and replicated over the servers.
 
     Args:

@@ -17,8 +17,10 @@ from orch_sync_paramserver.row_optimizers import Rows
 
 type Ids = NDArray[np.int64]
 type Init = float | Callable[[Tensor], Tensor]  # a standard deviation, or the script's own function
+type Edit = Callable[[InitialRows, Ids, Rows], Rows]  # returns new values for these rows, and leaves the old ones
 
 DEFAULT_DEVIATION = 1.0
+NORMAL_TERMS = 12
 PROBED_ROWS = 8  # of each function, to find out whether it always returns the same rows
 
 
@@ -53,7 +55,7 @@ class InitialRows:
         self._seed = seed
         self._starts = [0, *accumulate(rows.length for rows in ranges)]
         self.length = self._starts[-1]
-        self.has_default = any(rows.init is None for rows in ranges)
+        self._edits: list[Edit] = []
         self._probed = self._probe()
         for later, first in zip(self._probe(skipped=1), self._probed, strict=True):
             if not np.array_equal(later, first[1:], equal_nan=True):  # holders and readers would see different values
@@ -65,7 +67,21 @@ class InitialRows:
     def __call__(self, ids: Ids) -> Rows:
         parts = np.split(ids, np.searchsorted(ids, self._starts[1:-1]))
         found = [self._of_range(index, part) for index, part in enumerate(parts) if len(part)]
-        return found[0] if len(found) == 1 else np.concatenate([np.empty((0, self.width), np.float32), *found])
+        rows = found[0] if len(found) == 1 else np.concatenate([np.empty((0, self.width), np.float32), *found])
+        for edit in self._edits:
+            rows = edit(self, ids, rows)
+        return rows
+
+    def add(self, edit: Edit) -> None:
+        """Apply `edit` to all rows that are computed from now on."""
+        self._edits.append(edit)
+
+    def normal(self, ids: Ids) -> Rows:
+        """Return rows with the mean 0 and the deviation 1, as sums of uniform values (the Irwin-Hall distribution)."""
+        total = np.zeros((len(ids), self.width), np.float32)
+        for draw in range(NORMAL_TERMS):
+            total += self.uniform(ids + draw * self.length, bound=math.sqrt(3 / NORMAL_TERMS))
+        return total
 
     def have_changed(self) -> bool:
         """Return whether a function of the script now returns other rows than when the table was created."""
@@ -84,7 +100,7 @@ class InitialRows:
         own_ids = ids - self._starts[index]
         if callable(init):
             return self._of_user(init, own_ids)
-        rows = self._uniform(ids, bound=(DEFAULT_DEVIATION if init is None else init) * math.sqrt(3))
+        rows = self.uniform(ids, bound=(DEFAULT_DEVIATION if init is None else init) * math.sqrt(3))
         if (padding_idx := self._ranges[index].padding_idx) is not None:
             rows[own_ids == padding_idx] = 0
         return rows
@@ -98,10 +114,10 @@ class InitialRows:
             )
         return rows.detach().to("cpu", torch.float32).contiguous().numpy()
 
-    def _uniform(self, ids: Ids, bound: float) -> Rows:
+    def uniform(self, ids: Ids, bound: float) -> Rows:
         """Return values between `-bound` and `bound` from SplitMix64 (Steele et al., 2014), two for each output.
 
-        A normal distribution would need functions whose last bits differ between processors.
+        An exactly normal distribution would need functions whose last bits differ between processors.
         """
         pairs = (self.width + 1) // 2
         bits: NDArray[np.uint64] = (ids[:, None] * pairs + np.arange(pairs)).view(np.uint64)

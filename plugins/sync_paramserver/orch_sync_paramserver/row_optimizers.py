@@ -46,6 +46,7 @@ class Adagrad(RowOptimizer):
     eps: float
     lr_decay: float
     initial_accumulator_value: float
+    offset: float = 0.0  # a further initial value, which the stored sums do not include
 
     @property
     def initial_state(self) -> float:
@@ -54,7 +55,8 @@ class Adagrad(RowOptimizer):
     def descent(self, gradient: Rows, state: Sequence[Rows], rate: float, number: int) -> Rows:
         (squares,) = state
         squares += gradient * gradient
-        return _normalized(gradient, squares, self.eps, rate / (1 + (number - 1) * self.lr_decay))
+        sums = squares + np.float32(self.offset) if self.offset else squares
+        return _normalized(gradient, sums, self.eps, rate / (1 + (number - 1) * self.lr_decay))
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
-"""The settings of a table's optimizer, and their comparison with those of the script's optimizer."""
+"""The settings of a table's optimizer, which come from its layer and from the script's optimizer."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,18 +15,13 @@ DEFAULTS: Mapping[str, Mapping[str, Any]] = {
 KIND_MARKS = {"adagrad": "lr_decay", "adam": "betas"}  # a key that the parameter groups of that kind of optimizer have
 UNSUPPORTED = ("momentum", "weight_decay")
 
-# The warnings name no table and no value, so that a job prints each of them once.
-DIFFERS = (
-    "the optimizer's {name} does not apply to the rows of an orch_sync_paramserver table, which use the default "
-    "{default}: give the layer the argument {name}=, with the value that its rows should use"
-)
 LACKED = (
-    "the optimizer's {name} does not apply to the rows of an orch_sync_paramserver table: give the layer {name}=0 to "
-    "confirm that they train without it, or use nn.Embedding"
+    "the optimizer's {name} cannot apply to the rows of an orch_sync_paramserver table, because a step changes only "
+    "the rows that it has read: give the layer {name}=0 to train them without it, or use nn.Embedding"
 )
 NO_AMSGRAD = (
-    "the optimizer's amsgrad does not apply to the rows of an orch_sync_paramserver table: put the layer's "
-    "parameters() into a group with amsgrad=False to confirm that they train without it, or use nn.Embedding"
+    "the optimizer's amsgrad cannot apply to the rows of an orch_sync_paramserver table: put the layer's "
+    "parameters() into a group with amsgrad=False to train them without it, or use nn.Embedding"
 )
 
 
@@ -59,28 +54,32 @@ class RowSettings:
             if getattr(self, name):
                 raise ConfigurationError(f"a table's rows cannot have {name}: give {name}=0, or use nn.Embedding")
 
-    def make_optimizer(self) -> RowOptimizer:
+    def make_optimizer(self, group: Mapping[str, Any]) -> RowOptimizer:
+        """Return the rows' optimizer. The parameter `group` supplies the settings that the layer was not given.
+
+        Another kind of optimizer may use a name for something else, so its `eps`, for example, is not taken.
+        """
+        inherited = group if self._is_same_kind(group) else {}
         values = {
-            name: default if (given := getattr(self, name)) is None else given
+            name: inherited.get(name, default) if (given := getattr(self, name)) is None else given
             for name, default in DEFAULTS[self.optimizer].items()
         }
         if self.optimizer == "adam":
-            return LazyAdam(values["eps"], tuple(values["betas"]))
-        return Adagrad(**values) if self.optimizer == "adagrad" else SGD()
+            beta1, beta2 = values["betas"]
+            return LazyAdam(values["eps"], (float(beta1), float(beta2)))
+        if self.optimizer == "adagrad":
+            stored_start = self.initial_accumulator_value or 0.0  # the rows exist before their optimizer is known
+            offset = values["initial_accumulator_value"] - stored_start
+            return Adagrad(values["eps"], values["lr_decay"], stored_start, offset)
+        return SGD()
 
-    def warnings(self, group: Mapping[str, Any]) -> Iterator[str]:
-        """Yield a warning for each setting of the parameter `group` that the rows lack, unless the layer was given it.
-
-        Another kind of optimizer may use a name for something else, so its `eps`, for example, is not compared.
-        """
+    def check(self, group: Mapping[str, Any]) -> None:
+        """Raise ConfigurationError if the parameter `group` has a setting that the rows cannot follow."""
         for name in UNSUPPORTED:
             if group.get(name) and getattr(self, name) is None:
-                yield LACKED.format(name=name)
-        if KIND_MARKS.get(self.optimizer) not in group:
-            return
-        if group.get("amsgrad"):
-            yield NO_AMSGRAD
-        for name, default in DEFAULTS[self.optimizer].items():
-            value = group.get(name, default)
-            if getattr(self, name) is None and (tuple(value) if name == "betas" else value) != default:
-                yield DIFFERS.format(name=name, default=default)
+                raise ConfigurationError(LACKED.format(name=name))
+        if self._is_same_kind(group) and group.get("amsgrad"):
+            raise ConfigurationError(NO_AMSGRAD)
+
+    def _is_same_kind(self, group: Mapping[str, Any]) -> bool:
+        return KIND_MARKS.get(self.optimizer) in group

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.partitioned import BlockLayout, PartitionedState, warn
+from orch_core.contracts.partitioned import BlockLayout, PartitionedState
 from orch_sync_paramserver.handle import writes_to
-from orch_sync_paramserver.initial_rows import Ids, InitialRows
+from orch_sync_paramserver.initial_rows import Edit, Ids, InitialRows
 from orch_sync_paramserver.row_memory import RowMemory
 from orch_sync_paramserver.row_optimizers import Rows
 from orch_sync_paramserver.row_settings import RowSettings
@@ -26,21 +26,19 @@ BLOCKS_WANTED = 16  # a smaller table gets smaller blocks, so that several serve
 MOST_BLOCKS = 1 << 15  # 1 TiB
 CHUNK_VALUES = 1 << 15  # rows are computed in chunks of this size, which stay in the processor's cache
 
-# The warnings name no table, so that a job prints each of them once.
-NO_INIT = (
-    "an orch_sync_paramserver table was created without init=, so its rows begin with a standard deviation of 1, "
-    "whatever model.apply() or a loop over the modules does: give the layer init= with the deviation or the rows that "
-    "you want, or init=1.0 to keep these"
-)
 INIT_CHANGED = (
     "the init function of an orch_sync_paramserver table returns other rows than when the layer was created, and orch "
     "may call it at any time: create the layer after its weights are final, and in a loop give "
     "init=weight.__getitem__, because a lambda would use the loop's last weight"
 )
 HANDLE_WRITTEN = (
-    "the script has written to the parameter `handle` of an orch_sync_paramserver table, which does not change the "
-    "table's rows, so they are not averaged, clamped or restored with the other parameters(): skip parameters whose "
-    "name ends in `handle`, and use --keep-best for the best weights, or use nn.Embedding"
+    "the script has written to the parameter `handle` of an orch_sync_paramserver table, which cannot change the "
+    "table's rows, so they would not be averaged, clamped or restored with the other parameters(): skip parameters "
+    "whose name ends in `handle`, and use --keep-best for the best weights, or use nn.Embedding"
+)
+TOO_LATE = (
+    "the script writes to the weight of an orch_sync_paramserver table, or resets it, after training has begun, when "
+    "its rows are on the servers: do that before run.epochs(), skip that layer, or use nn.Embedding"
 )
 
 type Message = Sequence[Tensor]
@@ -52,7 +50,7 @@ class Table(PartitionedState[Tensor]):
     def __init__(self, initial_rows: InitialRows, settings: RowSettings, handle: Callable[[], Tensor]) -> None:
         self._initial_rows = initial_rows
         self._settings = settings
-        self._optimizer = settings.make_optimizer()
+        self._optimizer = settings.make_optimizer({})
         self._handle = handle
         self._initial_handle = handle().tolist()
         self._accepted_writes = writes_to(handle())
@@ -74,20 +72,23 @@ class Table(PartitionedState[Tensor]):
 
     def check_handle(self) -> None:
         if writes_to(self.handle) != self._accepted_writes:
-            warn(HANDLE_WRITTEN)
+            raise ConfigurationError(HANDLE_WRITTEN)
 
     def accept_handle(self) -> None:
         self._accepted_writes = writes_to(self.handle)
 
+    def edit_initial_rows(self, edit: Edit) -> None:
+        """Change the values with which the rows begin. Raises ConfigurationError once the table is being trained."""
+        if self.holders is not None:
+            raise ConfigurationError(TOO_LATE)
+        self._initial_rows.add(edit)
+
     def check_options(self, options: Mapping[str, Any]) -> None:
-        for text in self._settings.warnings(options):
-            warn(text)
+        self._settings.check(options)
 
     def _check_initial_rows(self) -> None:
-        if self._initial_rows.has_default:
-            warn(NO_INIT)
         if self._initial_rows.have_changed():
-            warn(INIT_CHANGED)
+            raise ConfigurationError(INIT_CHANGED)
 
     # ---------------------------------------------------------------- on a worker
 
@@ -169,6 +170,7 @@ class Table(PartitionedState[Tensor]):
     @np.errstate(all="ignore")
     def update(self, gradient: Message, factor: float, options: Mapping[str, Any], number: int) -> Message:
         all_ids, rows = (tensor.numpy() for tensor in gradient)
+        optimizer = self._settings.make_optimizer(options)
         rate = float(options["lr"])
         scale = np.float32(-factor if options.get("maximize") else factor)
         old_rows = np.empty_like(rows)
@@ -176,7 +178,7 @@ class Table(PartitionedState[Tensor]):
             ids = all_ids[chunk]
             weights, *state = (memory.rows.take(ids, axis=0) for memory in self._memory)
             old_rows[chunk] = weights
-            weights -= self._optimizer.descent(rows[chunk] * scale, state, rate, number)
+            weights -= optimizer.descent(rows[chunk] * scale, state, rate, number)
             for memory, values in zip(self._memory, (weights, *state), strict=True):
                 memory.rows[ids] = values
         return gradient[0], torch.from_numpy(old_rows)

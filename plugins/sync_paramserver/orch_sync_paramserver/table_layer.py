@@ -8,12 +8,12 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.partitioned import may_omit_blocks, warn
+from orch_core.contracts.partitioned import may_omit_blocks
 from orch_sync_paramserver.handle import Handle
 from orch_sync_paramserver.initial_rows import Ids, InitialRows, RowRange
 from orch_sync_paramserver.row_optimizers import Rows
 from orch_sync_paramserver.row_settings import RowSettings
-from orch_sync_paramserver.table import Table
+from orch_sync_paramserver.table import TOO_LATE, Table
 
 NO_WHOLE_TABLE = (
     "no process has all rows of an orch_sync_paramserver table: `orch checkpoint export` writes the whole model as "
@@ -24,12 +24,8 @@ NOT_PREPARED = (
     "a backward pass has reached an orch_sync_paramserver table that orch does not train: give its model to "
     "run.prepare(), and call backward() only in the loop over run.epochs() or run.steps()"
 )
-NOT_RESET = (
-    "reset_parameters() does not reset the rows of an orch_sync_paramserver table once training has begun: skip that "
-    "layer, or start a new job"
-)
 NOT_LOADED = (
-    "load_state_dict() leaves the rows of an orch_sync_paramserver table as they are, so the model mixes two states: "
+    "load_state_dict() cannot restore the rows of an orch_sync_paramserver table, so the model would mix two states: "
     "use --keep-best and `orch checkpoint export` for the best model, or load only the modules without a table"
 )
 
@@ -38,23 +34,31 @@ class TableLayer(nn.Module):
     """A module whose table consists of the consecutive `ranges` of rows."""
 
     def __init__(self, ranges: Sequence[RowRange], embedding_dim: int, settings: RowSettings) -> None:
-        super().__init__()
+        nn.Module.__init__(self)  # a subclass may also be an `nn.Embedding`, which would allocate all rows
         self._dtype = torch.get_default_dtype()  # of the output
         # The handle's bits seed the rows, so the usual comparison of parameters finds workers whose seeds differ.
-        self.handle: nn.Parameter = Handle(1 + torch.rand(2, dtype=torch.float32))
+        self.weight_handle: nn.Parameter = Handle(1 + torch.rand(2, dtype=torch.float32))
         seed = int.from_bytes(self.handle.detach().cpu().numpy().tobytes(), "little")
         initial_rows = InitialRows(ranges, embedding_dim, seed)
         self.num_embeddings = initial_rows.length
         self.embedding_dim = initial_rows.width
         self.partitioned_state = Table(initial_rows, settings, lambda: self.handle)
 
+    @property
+    def handle(self) -> nn.Parameter:
+        """The parameter that stands for the table.
+
+        Its registered name contains "weight", so that code which selects parameters by name does not silently skip it.
+        """
+        return self.weight_handle
+
     def extra_repr(self) -> str:
         return f"{self.num_embeddings}, {self.embedding_dim}"
 
     def reset_parameters(self) -> None:
-        """Leave the rows at the values of `init`. Once training has begun, warn that they are not reset."""
+        """Leave the rows at their initial values. Raises ConfigurationError once training has begun."""
         if self.partitioned_state.holders is not None:
-            warn(NOT_RESET)
+            raise ConfigurationError(TOO_LATE)
 
     def _pull(self, ids: Ids) -> Tensor:
         """Return the rows with the sorted, distinct `ids`, as a part of the autograd graph."""
@@ -117,7 +121,7 @@ class TableLayer(nn.Module):
                 "give the table init=weight.__getitem__"
             )
         if self.partitioned_state.holders is not None:
-            warn(NOT_LOADED)
+            raise ConfigurationError(NOT_LOADED)
         missing_keys.append(f"{prefix}weight")
 
 

@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from orch_core.contracts.errors import LoopError
-from orch_core.contracts.partitioned import warn
 
 # In float32 its norm equals its first element. So clipping by value changes this direction whenever it could have
 # changed any element of the real gradient.
@@ -22,9 +21,9 @@ DIRECTION = (1.0, 2.0**-12)
 TOLERANCE = 1e-6
 
 CHANGED_IN_PASS = (
-    "the gradient of {name} was changed within a pass, or the loss uses its parameter directly, as a penalty on "
-    "model.parameters() does; that cannot reach weights on other processes: compute penalties from the layer's output, "
-    "and clip just before optimizer.step()"
+    "the gradient of {name} was changed within a pass, or the loss uses its parameter `handle` directly, as a penalty "
+    "on model.parameters() does; that cannot reach weights on other processes: compute penalties from the layer's "
+    "output, and clip just before optimizer.step()"
 )
 NOT_SCALED = (
     "the gradient of {name} is on other processes, and can only be scaled as a whole: clip it with clip_grad_norm_(), "
@@ -36,7 +35,7 @@ NOT_OF_THIS_STEP = (
 )
 OTHER_NORM = (
     "the script clips or measures gradients with a norm_type other than 2, but a table on the parameter servers "
-    "contributes its 2-norm instead: use norm_type=2, or clip the table's parameters() in a call of their own with it"
+    "has only a 2-norm: use norm_type=2, or clip the table's parameters() in a call of their own with it"
 )
 
 
@@ -96,10 +95,10 @@ class HandleGradient:
             self._norm = self._handle.grad.tolist()[0]
 
     def note_other_norm(self, tensors: Sequence[Tensor]) -> None:
-        """Warn if `tensors`, of which the script computes another norm than the 2-norm, include the placeholder."""
+        """Raise LoopError if `tensors`, of which the script computes another norm than 2, include the placeholder."""
         gradient = self._handle.grad
         if gradient is not None and any(tensor is gradient or tensor is self._handle for tensor in tensors):
-            warn(OTHER_NORM)
+            raise LoopError(OTHER_NORM)
 
     def expire(self) -> None:
         """Record that the last step's gradient of the partitioned weights was discarded, so it cannot be applied."""

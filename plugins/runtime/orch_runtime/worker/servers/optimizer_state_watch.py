@@ -1,4 +1,4 @@
-"""The warning about a script that loads, clears or edits the state of an optimizer which trains partitioned weights.
+"""The refusal of a script that loads, clears or edits the state of an optimizer which trains partitioned weights.
 
 The optimizer state of such weights is on the members that hold them. The script's optimizer has only an entry for their
 placeholder parameter (the *handle*), which no step uses. So a change to that optimizer's state cannot reach them.
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from orch_core.contracts.partitioned import warn
+from orch_core.contracts.errors import LoopError
 from orch_runtime.worker.state.prepared import Prepared
 
 NOT_APPLIED = (
@@ -35,16 +35,16 @@ class OptimizerStateWatch:
         self._expected: object = None  # the last accepted fingerprint; None after a call of load_state_dict
 
     def start(self) -> None:
-        """Warn if the script's set-up has given the optimizer a state, and begin to watch for changes."""
+        """Begin to watch for changes. Raises LoopError if the script's set-up has given the optimizer a state."""
         if not self._is_initial():
-            warn(NOT_APPLIED)
+            raise LoopError(NOT_APPLIED)
         self._optimizer.register_load_state_dict_post_hook(self._note_load)
         self.accept()
 
     def check(self) -> None:
-        """Warn if the script has changed the optimizer's state since the last call of :meth:`accept`."""
+        """Raise LoopError if the script has changed the optimizer's state since the last call of :meth:`accept`."""
         if self._restores == self._prepared.restores and self._fingerprint() != self._expected:
-            warn(NOT_APPLIED)
+            raise LoopError(NOT_APPLIED)
 
     def accept(self) -> None:
         """Take the optimizer's current state as the expected one."""

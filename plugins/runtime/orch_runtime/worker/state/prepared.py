@@ -240,7 +240,10 @@ class Prepared:
         for module in self._shaped:
             if isinstance(state := vars(module).get("partitioned_state"), PartitionedState):
                 handle_key = next(key for key, parameter in module._parameters.items() if parameter is state.handle)
-                prefix = self.name_of[id(state.handle)].removesuffix(handle_key)
+                name = self.name_of[id(state.handle)]
+                prefix = name.removesuffix(handle_key)
+                # In states, the handle's name does not depend on the one under which its layer registers it.
+                self.names[self.names.index(name)] = self.name_of[id(state.handle)] = f"{prefix}handle"
                 self.partitioned[prefix + state.layout.names[0]] = state
 
     @property
@@ -327,8 +330,8 @@ class Prepared:
                 return f"parameter {name} was removed after prepare(): {advice}"
             if name in present and present[name] is not parameter:
                 return f"parameter {name} was replaced by another tensor after prepare(): {advice}"
-        for name in present:
-            if name not in by_name:
+        for name, parameter in present.items():
+            if name not in by_name and id(parameter) not in self.name_of:
                 return f"parameter {name} was added after prepare(): {advice}"
         return f"a {type(module).__name__} got or lost modules or parameters after prepare(): {advice}"
 
