@@ -96,6 +96,7 @@ class IsolatedStream:
         info = WorkerInfo(id=lane, num_workers=stream.lanes, seed=self._seed, dataset=self._dataset)
         self._info = LaneInfo(info) if stream.processes or stream.lanes > 1 else None
         self._generators: Generators | None = None
+        self._may_split_own_order = False  # each lane may shuffle differently, and then take its part
 
     @contextmanager
     def surroundings(self) -> Iterator[None]:
@@ -153,6 +154,8 @@ class IsolatedStream:
         """The reason, found while reading, why the stream must not have more lanes than in a DataLoader, or ""."""
         if self._maps.change_rows:
             return lane_dependence.REGROUPS
+        if self._may_split_own_order:
+            return lane_dependence.DRAWS_FIRST
         return (
             lane_dependence.SPLIT_TWICE if self._info and lane_dependence.is_split_twice(self._info.splitters) else ""
         )
@@ -193,11 +196,7 @@ class IsolatedStream:
                     f"processes do: if the next epoch should see that, change it in your loop over epochs"
                 )
         drawn_once = after_first.moved(self._seeded) - after_first.moved(Generators.now())
-        if drawn_once and stream.processes <= 1 and self.knows_its_lane:
-            yield (
-                f"{stream.name} draws random numbers before its first sample, and each of its lanes has other ones: "
-                f"if it shuffles before it splits itself, use one seed for all, such as info.seed - info.id"
-            )
+        self._may_split_own_order = bool(drawn_once) and stream.processes <= 1 and self.knows_its_lane
 
 
 def _has_moved(was: Any, now: Any) -> bool:

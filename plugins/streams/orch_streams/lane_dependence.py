@@ -22,6 +22,9 @@ PATCH = Patch(
 LIBRARIES = frozenset({"datasets", "webdataset"})
 
 REGROUPS = "its batched map() changes the number of rows, and other lanes would give it other batches"
+DRAWS_FIRST = (
+    "it draws random numbers before its first sample, and lanes that shuffled before they split it would lose samples"
+)
 SPLIT_TWICE = "both your code and the library split it by get_worker_info()"
 EMPTY = "it gives no samples in more lanes"
 

@@ -19,16 +19,6 @@ DEPENDS_ON_WORKER = (
     "process's rank (pass rank 0, orch shares the data out itself), give its shuffle a fixed seed, and give every "
     "host the same files in the same order. See docs/reference/streams.md"
 )
-OTHER_COUNT = (
-    "the {lanes} lanes of {name} had {seen:,} samples together, but a DataLoader with num_workers={processes} reads "
-    "{plain:,}: split it so that each sample is in one lane, as files[info.id :: info.num_workers] does, and mix "
-    "sources with orch.mixed(). Or remove the split from its __iter__, and every worker reads all of it"
-)
-NOT_COUNTED = (
-    "the {lanes} lanes of {name} had {seen:,} samples together, and orch could not count whether a DataLoader reads "
-    "as many: see that its split drops no remainder, or give it a __len__ to compare with. "
-    "See docs/reference/streams.md"
-)
 
 
 def read_opening(stream: Stream) -> int:
@@ -42,22 +32,13 @@ def repeats_itself(stream: Stream) -> bool:
     return read_opening(stream) == read_opening(stream)
 
 
-def compare_count(stream: Stream, seen: int) -> str:
-    """Compare `seen`, the total of the lanes' samples, with the number that a DataLoader reads.
-
-    Returns a warning if the numbers differ, or if a stream with the user's own code cannot be counted. Otherwise
-    returns an empty string.
-    """
+def plain_count(stream: Stream) -> int | None:
+    """Return the number of samples that a DataLoader reads from `stream`, or None if they cannot be counted."""
     is_own = has_own_code(parts_of(stream.dataset))
     try:  # counting would use up the samples of a stream that does not repeat itself
-        plain = None if is_own and not repeats_itself(stream) else _count(replace(stream, lanes=stream.plain_lanes))
+        return None if is_own and not repeats_itself(stream) else _count(replace(stream, lanes=stream.plain_lanes))
     except Exception:  # noqa: BLE001 - training does not need this read, so it must not end the job
-        plain = None
-    if plain is None:
-        return NOT_COUNTED.format(lanes=stream.lanes, name=stream.name, seen=seen) if is_own else ""
-    if plain == seen:
-        return ""
-    return OTHER_COUNT.format(lanes=stream.lanes, name=stream.name, seen=seen, processes=stream.processes, plain=plain)
+        return None
 
 
 def _count(stream: Stream) -> int | None:

@@ -20,7 +20,6 @@ from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
     FEW,
     NO_SHARD,
-    OTHER_SAMPLES,
     PROBED_SAMPLES,
     Loader,
     Prepared,
@@ -57,6 +56,25 @@ IRREGULAR = (
 OTHER_ON_RANKS = (
     "the processes of one worker read different samples from {name}: it must not split itself by torch.distributed's "
     "rank, because orch gives each process its slice, and must seed its random numbers with torch.initial_seed()"
+)
+UNREPEATABLE = (
+    "{name} has given other samples when a lane was read again, so some would be left out or come twice. Its data have "
+    "changed, or it draws random numbers that orch does not seed: seed them with torch.initial_seed() in its __iter__. "
+    "Then resume from the start of an epoch, or start a new job. See docs/reference/streams.md"
+)
+OTHER_COUNT = (
+    "the {lanes} lanes of {name} had {seen:,} samples together, but a DataLoader with num_workers={processes} reads "
+    "{plain:,}: split it so that each sample is in one lane, as files[info.id :: info.num_workers] does, and mix "
+    "sources with orch.mixed(). Or remove the split from its __iter__, and every worker reads all of it"
+)
+NOT_COUNTED = (
+    "the {lanes} lanes of {name} had {seen:,} samples together, and orch could not count whether a DataLoader reads "
+    "as many: see that its split drops no remainder, or give it a __len__ to compare with. "
+    "See docs/reference/streams.md"
+)
+OTHER_LENGTH = (
+    "the {lanes} lanes of {name} had {seen:,} samples together, but its len() is {length:,}: see that each sample is "
+    "in one lane, and that len() is exact. See docs/reference/streams.md"
 )
 UNEVEN = 1.05  # warn if an epoch has this many times the batches of a single process
 
@@ -231,15 +249,14 @@ class StreamLoader(Loader):
             )
 
     def _compare_openings(self, count: int, findings: Sequence[Finding]) -> None:
-        """Check that all workers found the same first samples in lane 0 of `count`.
+        """Raise ConfigurationError unless all workers have found the same first samples in lane 0 of `count`.
 
-        A difference raises ConfigurationError if the stream is repeatable on this worker. Otherwise it only marks the
-        job as not reproducible.
+        Shards move between workers even without a failure, so a stream that does not repeat itself would lose samples.
         """
         if len({finding.opening for finding in findings if finding.opening}) > 1:
             if repeatability_checks.repeats_itself(replace(self._stream, lanes=count)):
                 raise ConfigurationError(repeatability_checks.DEPENDS_ON_WORKER.format(name=self._stream.name))
-            self._steps.exactness.found = OTHER_SAMPLES
+            raise ConfigurationError(UNREPEATABLE.format(name=self._stream.name))
 
     def _choose_lanes(self, count: int, reports: Sequence[Report], findings: Sequence[Finding]) -> int:
         """Return how many lanes the loop gets, after a first survey of `count` lanes."""
@@ -274,30 +291,38 @@ class StreamLoader(Loader):
     def go_past(self, gathered: Sequence[str] = ()) -> None:
         reports = _decoded(gathered, Report)
         if stream_assignment.disagree(reports):
-            self._steps.exactness.found = OTHER_SAMPLES
+            raise ConfigurationError(UNREPEATABLE.format(name=self._stream.name))
         self.order.go_past(reports)
         if not self.order.next.size:
             self._check_ended_lanes(self.order.progress)
 
     def _check_ended_lanes(self, progress: Progress) -> None:
-        """Warn about lost or repeated samples and uneven lanes, once all lanes have ended."""
+        """Raise ConfigurationError if the lanes, which have all ended, have lost or repeated samples."""
         name = self._stream.name
         size = self._batching.size
         count = len(progress.lanes)
-        if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
-            self._warn_once(
-                f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
-                f"that each sample is in one lane, in docs/reference/streams.md"
-            )
-        if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
+        seen = sum(lane.seen for lane in progress.lanes)
+        is_in_doubt = count > self._stream.plain_lanes and seen != self.length
+        if is_in_doubt and name not in self._counted and self._steps.is_first:
             self._counted.add(name)
-            if warning := repeatability_checks.compare_count(replace(self._stream, lanes=count), seen):
-                self._warn_once(warning)
+            self._compare_count(count, seen)
         if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
             self._warn_once(
                 f"some of the {count} lanes of {name} end early, so an epoch has more batches, of which the last ones "
                 f"have fewer than {size} samples: give it files of equal size, {count} or a multiple of that"
             )
+
+    def _compare_count(self, lanes: int, seen: int) -> None:
+        """Compare `seen`, the total of the lanes' samples, with what a DataLoader reads, or else with the length."""
+        stream = replace(self._stream, lanes=lanes)
+        facts = {"lanes": lanes, "name": stream.name, "seen": seen}
+        plain = repeatability_checks.plain_count(stream)
+        if plain not in (None, seen):
+            raise ConfigurationError(OTHER_COUNT.format(processes=stream.processes, plain=plain, **facts))
+        if plain is None and self.length:
+            raise ConfigurationError(OTHER_LENGTH.format(length=self.length, **facts))
+        if plain is None and lane_dependence.has_own_code(parts_of(stream.dataset)):
+            self._warn_once(NOT_COUNTED.format(**facts))
 
     # ---------------------------------------------------------------- passes
 
@@ -345,7 +370,7 @@ class StreamLoader(Loader):
         batch = self.order.draw(task.start)
         first = task.samples[0] - task.start
         takes = batch.within(first, first + max(task.chosen, default=len(task.samples) - 1) + 1)
-        return [*task.pick([sample for take in takes for sample in self._read(batch, take, None)])]
+        return [*task.pick(self._read_for_trial(batch, takes))]
 
     def collate(self, samples: list[Any]) -> Any:
         return self._moved(collate(self._stream, samples, 0, 0))
@@ -356,6 +381,10 @@ class StreamLoader(Loader):
         return any(
             lane.read > stream_assignment.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes
         )
+
+    @property
+    def can_repeat_batch(self) -> bool:
+        return len(self.order.progress.lanes) == 1 or not self.is_far  # every worker keeps a single lane open
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load placeholder samples for an iteration whose gradient does not count.
@@ -372,8 +401,7 @@ class StreamLoader(Loader):
 
     def probe(self, start: int, times: int) -> list[Probe]:
         """Summarize the first samples of a lane, except in the job's first step, whose survey has compared them."""
-        has_surveyed = not self._steps.global_step
-        if has_surveyed or self._steps.exactness.why == OTHER_SAMPLES:  # a read may use up such a stream's samples
+        if not self._steps.global_step:
             return []
         return [summarize_samples(self._first_samples(PROBED_SAMPLES)) for _ in range(times)]
 
@@ -391,6 +419,13 @@ class StreamLoader(Loader):
 
     def _read(self, batch: Draw, take: Take, shard: Shard | None, *, collated: bool = False) -> Any:
         """Read the samples of `take` from its lane. `shard` is the shard that they make up, if there is one."""
+        return self._note(self._answer(batch, take, shard, collated=collated))
+
+    def _read_for_trial(self, batch: Draw, takes: Sequence[Take]) -> list[Any]:
+        """Read samples on which nobody trains, which may therefore differ from those of the lane's own reader."""
+        return [sample for take in takes for sample in self._answer(batch, take, None, collated=False).data]
+
+    def _answer(self, batch: Draw, take: Take, shard: Shard | None, *, collated: bool) -> Answer:
         readers = self._opened(batch.before, [take.lane] if shard is None else batch.spread[shard])
         moves_to = batch.after.lanes[take.lane].read
         sight = batch.sights[take.lane]
@@ -400,7 +435,7 @@ class StreamLoader(Loader):
             start, stop, end = stream_assignment.next_take(batch, shard, self.order.batching)
             then = Request(start, stop, end, end + sight, collated)
         readers.ask(batch.before, take.lane, request, then)
-        return self._note(readers.take(take.lane))
+        return readers.take(take.lane)
 
     def _opened(self, progress: Progress, numbers: Sequence[int]) -> Readers:
         if self._readers.stream.lanes != len(progress.lanes):
@@ -414,7 +449,7 @@ class StreamLoader(Loader):
             raise ConfigurationError(OTHER_ON_RANKS.format(name=self._stream.name))
         self._steps.work.found.append(msgspec.json.encode(answer.report).decode())
         if answer.strayed:
-            self._steps.exactness.found = OTHER_SAMPLES
+            raise ConfigurationError(UNREPEATABLE.format(name=self._stream.name))
         for remark in answer.remarks:
             self._warn_once(remark)
         return answer.data

@@ -1,4 +1,4 @@
-"""Streams that mix or split themselves give the rows of a plain DataLoader, or a warning."""
+"""Streams that mix or split themselves give the rows of a plain DataLoader, or the job stops."""
 
 from itertools import islice
 from queue import Queue
@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_streams import repeatability_checks
 from orch_streams.reader import OPENING
 from plugins.streams.tests.sources import Numbers, lane
@@ -212,11 +213,21 @@ class HalfSplit(Numbers):
 @pytest.mark.parametrize(
     ("dataset", "processes"), [(EqualParts(47), 0), (EqualParts(47), 2), (Zipped(), 0), (HalfSplit(47), 0)]
 )
-def test_another_number_of_rows_than_in_a_data_loader_is_named_once(alone, capsys, dataset, processes):
-    seen, plain = len(orch_rows(alone(shards=3), dataset, processes, 2)) // 2, len(plain_rows(dataset, processes))
-    assert seen != plain
-    warning = f"had {seen} samples together, but a DataLoader with num_workers={processes} reads {plain}: split it"
-    assert capsys.readouterr().err.count(warning) == 1
+def test_another_number_of_rows_than_in_a_data_loader_ends_the_job(alone, dataset, processes):
+    run, plain = alone(shards=3), len(plain_rows(dataset, processes))
+    with pytest.raises(ConfigurationError, match=f"but a DataLoader with num_workers={processes} reads {plain}: split"):
+        orch_rows(run, dataset, processes)
+    run._session.loops.position.loader.close()  # the readers would end with a job's process
+
+
+def test_lanes_that_cannot_be_counted_are_compared_with_the_length(alone, monkeypatch):
+    class Sized(EqualParts):
+        def __len__(self):
+            return 47
+
+    monkeypatch.setattr(repeatability_checks, "COUNT_FOR_S", -1)
+    with pytest.raises(ConfigurationError, match=r"had 45 samples together, but its len\(\) is 47"):
+        batches_of(alone(shards=3), Sized(47), 6)
 
 
 def test_a_split_that_leaves_nothing_gets_the_lanes_of_a_data_loader(alone, capsys):

@@ -1,6 +1,7 @@
 """Code that splits data by rank reads what it reads under plain Python, or the job stops."""
 
 import os
+import random
 import subprocess
 import sys
 import textwrap
@@ -9,7 +10,6 @@ import pytest
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.internals import split_by_rank
 from orch_testing.polling import hang_limit
 from plugins.streams.tests.sources import Numbers, Unrepeatable, Whole
@@ -104,11 +104,7 @@ def test_a_package_of_the_script_may_be_named_datasets(monkeypatch):
     assert not hasattr(own, "split_dataset_by_node")
 
 
-@pytest.mark.parametrize(
-    "make",
-    [lambda place: Numbers(64, place), lambda place: Whole(64, place), lambda place: Numbers(0 if place else 64)],
-)
-def test_a_stream_that_has_captured_the_rank_stops_the_job_before_its_first_step(make):
+def stops_before_any_pass(make, message):
     passes = []
 
     def script(run, happened):
@@ -118,13 +114,27 @@ def test_a_stream_that_has_captured_the_rank_stops_the_job_before_its_first_step
             run._session.steps._links.to_others.close()  # a real worker's process would end
 
     job = Job(["w0.1", "w1.1"], script=script)
-    with pytest.raises(ConfigurationError, match="do not split or seed it by the process's rank"):
+    with pytest.raises(ConfigurationError, match=message):
         job.finish()
     for worker in job.workers.values():
         worker.join(HANG_S)
     assert not passes
 
 
-def test_a_stream_that_never_repeats_itself_is_trained_on_and_reported():
-    done = Job(["w0.1", "w1.1"], script=script_with(Unrepeatable(60))).finish()
-    assert {(one.steps, one.inexact) for one in done} == {(24, OTHER_SAMPLES)}
+@pytest.mark.parametrize(
+    "make",
+    [lambda place: Numbers(64, place), lambda place: Whole(64, place), lambda place: Numbers(0 if place else 64)],
+)
+def test_a_stream_that_has_captured_the_rank_stops_the_job_before_its_first_step(make):
+    stops_before_any_pass(make, "do not split or seed it by the process's rank")
+
+
+class ShuffledAnew(Whole):
+    def __iter__(self):
+        samples = [*super().__iter__()]
+        return iter(random.SystemRandom().sample(samples, len(samples)))
+
+
+@pytest.mark.parametrize("kind", [Unrepeatable, ShuffledAnew])
+def test_a_stream_that_never_repeats_itself_stops_the_job_before_its_first_step(kind):
+    stops_before_any_pass(lambda place: kind(60), "has given other samples when a lane was read again")

@@ -9,8 +9,7 @@ from torch.utils.data import DataLoader
 import orch_core as orch
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
-from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
-from plugins.streams.tests.sources import Augmented, Numbers, Unrepeatable, Whole, lane
+from plugins.streams.tests.sources import Augmented, Numbers, Whole, lane
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, initial, joins, strategy
 
@@ -95,9 +94,13 @@ class OwnGenerator(Numbers):
         return (self.chance.random() + number for number in super().__iter__())
 
 
-@pytest.mark.parametrize(
-    ("kind", "said"), [(ShufflesFirst, "use one seed for all"), (OwnGenerator, "changes its `chance`"), (Augmented, "")]
-)
+def test_a_stream_that_shuffles_before_it_splits_itself_gives_each_sample_once(alone, capsys):
+    found = batches_of(alone(shards=3), ShufflesFirst(47), 10)
+    assert sorted(number for batch in found for number in batch) == list(range(47))
+    assert "it draws random numbers before its first sample" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("kind", "said"), [(OwnGenerator, "changes its `chance`"), (Augmented, "")])
 def test_what_may_differ_from_one_process_is_named(alone, capsys, kind, said):
     batches_of(alone(), kind(47), 10)
     assert [said in line for line in capsys.readouterr().err.splitlines()] == [True] * bool(said)
@@ -165,7 +168,7 @@ def test_without_this_plugin_a_stream_gives_the_command_that_installs_it(alone, 
         run.loader(Numbers(9), 3)
 
 
-def test_its_length_is_known_if_the_data_set_knows_it(alone, capsys):
+def test_its_length_is_known_if_the_data_set_knows_it(alone):
     class Sized(Numbers):
         def __len__(self):
             return 50
@@ -173,8 +176,7 @@ def test_its_length_is_known_if_the_data_set_knows_it(alone, capsys):
     assert len(alone().loader(DataLoader(Sized(47), 8))) == 7
     with pytest.raises(TypeError):
         len(alone().loader(Numbers(47), 8))
-    batches_of(alone(), Sized(47), 8)
-    assert "had 47 samples together, but its len() is 50" in capsys.readouterr().err
+    assert batches_of(alone(), Sized(47), 8) == plain(Sized(47), 8)
 
 
 @pytest.mark.parametrize("processes", [0, 2])
@@ -231,8 +233,3 @@ def test_deaths_and_joins_change_no_bit(door, happened, loops):
     expected, _ = threaded_job.alone(script=script)
     done = Job(["w0.1", "w1.1", "w2.1"], script=script, happened=happened, door=door).finish()
     assert {(one.digest, one.steps, one.bit_exact) for one in done} == {(expected.digest, 16 * loops, True)}
-
-
-def test_a_job_says_when_a_stream_has_not_repeated_itself():
-    done = Job(["w0.1", "w1.1"], script=script_with(Unrepeatable(64)), happened=kills(4, "pass")).finish()
-    assert {one.inexact for one in done} == {OTHER_SAMPLES}

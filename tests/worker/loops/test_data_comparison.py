@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset, TensorDataset
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.data import sample_probes
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.sample_probes import PROBED_SAMPLES, differing_fields, is_repeatable
@@ -170,16 +171,22 @@ def test_workers_with_other_validation_data_end_the_job():
         Job(["w0.1", "w1.1"], script=script).finish()
 
 
-@pytest.mark.parametrize("kind", [lambda host: range(host, SAMPLES + host), Streamed])
+@pytest.mark.parametrize(
+    ("kind", "error", "text"),
+    [
+        (lambda host: range(host, SAMPLES + host), StatesDiffer, r"data differ.* w0\.1 and w2\.1"),
+        (Streamed, ConfigurationError, "has given other samples .* Its data have changed"),
+    ],
+)
 @pytest.mark.usefixtures("steady_draws")
-def test_a_new_member_with_other_data_applies_no_step(kind):
+def test_a_new_member_with_other_data_applies_no_step(kind, error, text):
     def happened(job, where, run):
         if (where, run.step) == ("outer", 2):
             job.add_and_wait("w2.1", late=True)
 
     steps = []
     job = Job(["w0.1", "w1.1"], script=script_with(lambda place: kind(place // 2), steps), happened=happened)
-    with pytest.raises(StatesDiffer, match=r"data differ.* w0\.1 and w2\.1"):
+    with pytest.raises(error, match=text):
         job.finish()
     assert {place for place, _ in steps} == {0, 1}
 

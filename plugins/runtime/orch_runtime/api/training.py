@@ -23,7 +23,6 @@ from orch_runtime.worker.data.sampling import ReadingOrder, checksum
 from orch_runtime.worker.data.seeds import Generators, seed_of, seed_sample
 from orch_runtime.worker.devices.accelerator import generator_state as device_generator_state
 from orch_runtime.worker.devices.accelerator import set_generator_state as set_device_generator_state
-from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.failures.refusals import declare_processes
 from orch_runtime.worker.internals.frame_variables import callers as calling_frames
 from orch_runtime.worker.internals.frame_variables import readers, shift_readers

@@ -123,6 +123,11 @@ class Loader(ABC):
         """Whether reaching the current batch would be slow, as when a stream must be read again from its beginning."""
         return False
 
+    @property
+    def can_repeat_batch(self) -> bool:
+        """Whether every worker can read all samples of the current batch once more without a long search."""
+        return True
+
     def describe(self, task: ShardSamples) -> str:
         """Describe a shard's samples for an error message, so that the user can find them in the data set."""
         named = ", ".join(map(str, task.samples[:SAMPLES_NAMED]))

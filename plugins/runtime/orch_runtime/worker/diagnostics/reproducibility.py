@@ -39,17 +39,12 @@ LEFT_BEHIND = "gradients were computed from {}, which an earlier pass had left b
 DIFFERENT = "a new worker got another gradient than the others from the same data"
 OTHER_DATA = "the job has resumed within an epoch, and reads other data there than before"
 REPEATED_EPOCH = "a resume has begun an epoch anew, so some samples were trained on twice"
-OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
 CARRY = (
     "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "
     "see Values that are carried over in docs/reference/training-api.md"
 )
 ADVICE = {
     MISSED: "Later checkpoints include them; --resume-from resumes from another one",
-    OTHER_SAMPLES: (
-        "Its data have changed, or it draws random numbers that orch does not seed: seed them with "
-        "torch.initial_seed() in its __iter__. See docs/reference/streams.md"
-    ),
     DIFFERENT: (
         "It lacks something that your script has made before, such as the position of an iterator, or draws random "
         "numbers that orch does not seed: see docs/reference/training-api.md"
