@@ -11,6 +11,7 @@ the probe *holds* the script before an optimizer step until the check kills the 
 
 import statistics
 from collections import Counter
+from collections.abc import Collection
 
 from orch_check import compare, failure_points, findings
 from orch_check.recovery_check import check_recovery
@@ -30,10 +31,18 @@ def perform(runner: Runner) -> Report:
         report.error = _rehearse(runner, report) or report.error
     except SandboxError as error:
         report.error = Error(NOT_CHECKED, str(error), error.output)
-    if runner.options.strict and report.exit_code == PASSED and report.not_reached:
-        titles = ", ".join(TITLES[stage] for stage in report.not_reached)
-        report.error = Error(NOT_CHECKED, f"Incomplete: --strict requires what was not reached: {titles}.")
+    missing = [stage for stage in report.not_reached if stage in _required_stages(runner.options)]
+    if missing and report.exit_code == PASSED:
+        titles = " and ".join(TITLES[stage] for stage in missing)
+        report.error = Error(NOT_CHECKED, f"Incomplete: the check has not reached {titles}. The table has the remedy.")
     return report
+
+
+def _required_stages(options: Options) -> Collection[Stage]:
+    """Return the stages without which a check does not pass. With `--steps`, the user has chosen its extent."""
+    if options.strict:
+        return [*Stage]
+    return () if options.steps else (Stage.EPOCH, Stage.FILES)
 
 
 def _rehearse(runner: Runner, report: Report) -> Error | None:

@@ -29,7 +29,7 @@ NO_END = (
     "one is ended early.",
 )
 @click.option("--whole", is_flag=True, help="Run the whole training, however long it is.")
-@click.option("--strict", is_flag=True, help="Exit with code 2 if a stage of the job's life was not reached.")
+@click.option("--strict", is_flag=True, help="Exit with code 2 if any stage of the job's life was not reached.")
 @click.option(
     findings.ACCEPT,
     "accept_shards",
@@ -93,8 +93,8 @@ def command(
     Rehearses a job's life without dropout: the script runs under plain Python, on two workers, with a kill, and with a
     stop and a resume. Compares gradients, weights, steps, logged values and files. What the script writes is discarded.
 
-    Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed, 3 the script fails under
-    plain Python or torchrun.
+    Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed or has not reached an epoch's
+    end and the script's files, 3 the script fails under plain Python or torchrun.
     """
     if steps and whole:
         raise click.UsageError("give either --steps or --whole")
@@ -130,7 +130,7 @@ def command(
         chosen = Options(
             steps=steps,
             whole=whole,
-            runs_end=allow_end or not setup.has_network,  # only the sandbox that protects all files has no network
+            runs_end=allow_end or not setup.has_network,  # a sandbox without a network also protects all files
             can_resume=plugins.installed().has("checkpoint", "local"),
             strict=strict,
             tolerance=tolerance,

@@ -17,6 +17,7 @@ import click
 
 from orch_check import sandbox
 from orch_check.probe import disable_experiment_trackers
+from orch_check.sandbox import landlock
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.host import marked_processes
 
@@ -27,8 +28,8 @@ DROPPED_VARIABLES = ("ORCH_", "OTEL_", "MLFLOW_")
 OUTPUT = "output"
 SHOWN_LINES = 25  # of the output of a run that has failed
 WARNINGS = {
-    sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths, and can use the network",
-    sandbox.NONE: "without isolation the script can overwrite your files, and can use the network",
+    sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths",
+    sandbox.NONE: "without isolation the script can overwrite your files",
 }
 
 
@@ -38,6 +39,13 @@ class Sandbox:
 
     mode: str
     network: bool
+
+    @property
+    def has_network(self) -> bool:
+        """Whether a script can reach servers, because the user allows it or the sandbox cannot prevent it."""
+        if self.mode == sandbox.READ_ONLY:
+            return self.network or not landlock.can_forbid_connections()
+        return self.network or self.mode == sandbox.NONE
 
     def command(self, folder: Path, command: Sequence[str]) -> list[str]:
         network = "on" if self.network else "off"
@@ -52,7 +60,7 @@ class Sandbox:
         }
         environment |= disable_experiment_trackers.variables(folder / sandbox.SHARED)
         environment |= {"ORCH_HOME": str(folder / sandbox.SHARED / "jobs"), "PYTHONUNBUFFERED": "1"}
-        if self.mode == sandbox.OVERLAY and not self.network:
+        if not self.has_network:
             environment["HF_HUB_OFFLINE"] = "1"  # use the cache at once, without retries
         return environment
 
@@ -107,10 +115,11 @@ def sandbox_in_scratch(command: str, wanted: str, *, network: bool) -> Iterator[
             signal.signal(number, signal.default_int_handler)
     scratch = Path(tempfile.mkdtemp(prefix=f"orch-{command}-")).resolve()
     try:
-        mode = choose_isolation(wanted, scratch, network=network)
-        if mode in WARNINGS:
-            click.echo(f"orch: {WARNINGS[mode]}; see docs/reference/check.md", err=True)
-        yield Sandbox(mode, network), scratch
+        chosen = Sandbox(choose_isolation(wanted, scratch, network=network), network)
+        if warning := WARNINGS.get(chosen.mode):
+            also = ", and can use the network" if chosen.has_network else ""
+            click.echo(f"orch: {warning}{also}; see docs/reference/check.md", err=True)
+        yield chosen, scratch
     finally:
         remove(scratch)
 

@@ -47,7 +47,7 @@ class Setup:
 
     @property
     def has_network(self) -> bool:
-        return self.network or self.isolation != sandbox.OVERLAY
+        return Sandbox(self.isolation, self.network).has_network
 
 
 @dataclass(frozen=True, slots=True)

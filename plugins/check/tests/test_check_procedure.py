@@ -89,7 +89,7 @@ def test_the_kill_prefers_a_step_in_which_the_framework_logs():
 
 
 @pytest.mark.parametrize(("strict", "code", "verdict"), [(False, 0, "passed_in_part"), (True, 2, None)])
-def test_only_a_strict_check_fails_for_what_was_not_reached(strict, code, verdict):
+def test_a_check_of_chosen_steps_fails_for_what_was_not_reached_only_if_it_is_strict(strict, code, verdict):
     shown = check(Options(steps=10, strict=strict))
     assert (shown["exit_code"], shown["verdict"], shown["steps"]) == (code, verdict, 10)
     assert shown["not_reached"] == ["epoch", "save", "end", "files"]
@@ -99,12 +99,13 @@ def test_without_a_safe_sandbox_no_job_makes_the_last_step_but_one_is_stopped_an
     held = with_traces(lambda trace: replace(trace.first(8), facts={HELD_AT_END: 8}))
     shown = check(Options(runs_end=False), plain=held)
     assert (shown["exit_code"], shown["orders"]["calm"], shown["orders"]["kill"]["hold_at"]) == (
-        0,
+        2,
         {"steps": 7},
         (8, 0),
     )
     assert (shown["orders"]["resume"]["hold_at"], shown["stages"]["resume"]["status"]) == ((8, 0), "verified")
     assert "--allow-end" in shown["stages"]["end"]["detail"]
+    assert "has not reached the end of an epoch and the script's files" in shown["error"]["message"]
 
 
 def test_all_runs_end_where_the_reference_run_was_ended():
@@ -118,7 +119,7 @@ def test_all_runs_end_where_the_reference_run_was_ended():
 
 
 @pytest.mark.parametrize(
-    ("facts", "output", "code"), [({ENDED_EARLY: 36}, "KeyError", 0), ({}, "URLError", 0), ({}, "KeyError", 3)]
+    ("facts", "output", "code"), [({ENDED_EARLY: 36}, "KeyError", 2), ({}, "URLError", 2), ({}, "KeyError", 3)]
 )
 def test_the_script_is_not_blamed_for_an_end_that_the_check_has_broken(facts, output, code):
     with_facts = with_traces(lambda trace: replace(trace, facts=facts))

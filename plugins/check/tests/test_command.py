@@ -75,8 +75,9 @@ def test_a_script_that_does_not_train_does_not_pass(check, tmp_path):
 
 @pytest.mark.live
 @pytest.mark.proves("check", "orch check")
-def test_a_long_training_is_ended_early_and_every_stage_is_verified(check):
-    report = check("--strict", "--allow-end", SCRIPTS / "whole_life.py")
+@pytest.mark.parametrize("isolation", ["auto", "read-only"])
+def test_a_long_training_is_ended_early_and_every_stage_is_verified(check, isolation):
+    report = check("--strict", "--isolation", isolation, SCRIPTS / "whole_life.py")
     assert (*result(report), report["verdict"]) == (0, [], "passed")
     assert report["warnings"] == []
     assert {stage["status"] for stage in report["stages"].values()} == {"verified"}
@@ -89,7 +90,7 @@ def test_a_long_training_is_ended_early_and_every_stage_is_verified(check):
 @pytest.mark.parametrize("option", ["--allow-network", "--isolation=none"])
 def test_the_end_is_not_reached_where_it_could_harm(check, option):
     report = check(option, LOOP, "short")
-    assert (*result(report), report["verdict"], report["files"]) == (0, [], "passed_in_part", [])
+    assert (*result(report), report["verdict"], report["files"]) == (2, [], None, [])
     assert "end" in report["not_reached"]
 
 
@@ -101,7 +102,7 @@ def test_the_end_is_not_reached_where_it_could_harm(check, option):
 def test_without_a_safe_sandbox_a_stop_and_a_resume_are_verified_but_the_scripts_end_never_runs(check, tmp_path, loop):
     words = [SCRIPTS / "marks_its_end.py"] if loop == "own" else [SCRIPTS / "frameworks.py", loop]
     report = check("--isolation=none", *words, tmp_path / "end")
-    assert (*result(report), report["stages"]["resume"]["status"], report["warnings"]) == (0, [], "verified", [])
+    assert (*result(report), report["stages"]["resume"]["status"], report["warnings"]) == (2, [], "verified", [])
     assert not [note for note in report["not_compared"] if "stopped job" in note]
     assert not (tmp_path / "end").exists()
 
@@ -161,7 +162,7 @@ def test_workers_that_disagree_without_a_kill_do_not_pass(check):
         ("", "short"),
         ("", "break"),
         ("--sync paramserver --seed 3 --shards 3", ""),
-        ("--isolation read-only --allow-end", ""),
+        ("--isolation read-only", ""),
     ],
 )
 def test_sound_scripts_pass(check, options, switches):
@@ -210,7 +211,7 @@ def test_framework_scripts_pass(check, words, source):
 )
 def test_a_long_training_reaches_its_end_if_the_framework_can_end_it(check, framework, not_reached):
     report = check(SCRIPTS / "frameworks.py", framework, "long")
-    assert (*result(report), report["not_reached"]) == (0, [], not_reached)
+    assert (*result(report), report["not_reached"]) == (2 if not_reached else 0, [], not_reached)
 
 
 @pytest.mark.live

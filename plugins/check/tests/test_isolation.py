@@ -79,6 +79,23 @@ def test_servers_can_be_reached_only_if_the_network_is_allowed(run, network):
     assert ("ConnectionRefusedError" in outcome.output, bool(outcome.failure)) == (not network, not network)
 
 
+@pytest.mark.parametrize("network", [False, True])
+def test_without_overlays_the_ports_of_servers_can_be_reached_only_if_the_network_is_allowed(run, network):
+    source = "import socket; socket.create_connection(('127.0.0.1', {}))"
+    with socket.create_server(("127.0.0.1", 0)) as of_job:
+        assert run(source.format(of_job.getsockname()[1]), READ_ONLY, network=network).failure == ""
+    with server_on_a_low_port() as server:
+        outcome = run(source.format(server.getsockname()[1]), READ_ONLY, network=network)
+    assert ("PermissionError" in outcome.error) == (not isolation.Sandbox(READ_ONLY, network).has_network)
+
+
+def server_on_a_low_port():
+    for port in range(9100, 9200):
+        with contextlib.suppress(OSError):
+            return socket.create_server(("127.0.0.1", port))
+    raise AssertionError("no port is free")
+
+
 def test_the_users_jobs_and_trackers_are_out_of_reach(run, project, monkeypatch):
     for name in ("ORCH_HOME", "ORCH_CHECKPOINT", "ORCH_SUMMARY", "OTEL_EXPORTER_OTLP_ENDPOINT", "MLFLOW_TRACKING_URI"):
         monkeypatch.setenv(name, "the-users")

@@ -22,7 +22,7 @@ def main(mode: str, folder: str, network: str, *command: str) -> None:
         else:
             directory_copy.enter(Path(folder))
         if mode == READ_ONLY:
-            landlock.allow_writes_only_in([folder, "/dev", "/proc"])
+            landlock.confine([folder, "/dev", "/proc"], network=network == "on")
     except OSError as error:
         print(f"isolation {mode}: {error}", file=sys.stderr)
         sys.exit(UNAVAILABLE)
