@@ -103,7 +103,7 @@ def test_a_kill_in_the_main_workers_code_repeats_the_steps_before_it(tmp_path, c
     ended = run_job(tmp_path, *options, after_epoch=SAVE.format(kill))
     assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
     assert (rows(tmp_path), saved_steps(tmp_path)) == (EPOCH_ROWS, [4, 8, 12])
-    assert re.search(r"repeated +\d+ steps?, because the main worker was lost in code", ended.output), ended.output
+    assert re.search(r"repeated +\d+ steps?, because code that only the main worker", ended.output), ended.output
 
 
 HIDDEN_LOGGER = """

@@ -38,7 +38,7 @@ class Job:
     def __init__(self, folder):
         self.folder, self.warnings, self.started_at, self.resume = folder, [], time.time(), ()
         self.step, self.is_training, self.lives = 0, False, 0
-        self.options = {}
+        self.options, self.flaws = {}, []
 
     @contextmanager
     def worker(self, slot="w0", *, is_killed=False, is_adapted=True):
@@ -63,7 +63,7 @@ class Job:
             lambda: True,
             lambda: False,
         )
-        self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, restart)
+        self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, self.flaws.append, restart)
         if is_killed:
             outputs.stop = outputs.attempts.retry_setup = lambda *_, **__: None
         with outputs.watched():
@@ -378,7 +378,7 @@ def test_rerunning_interrupted_code_keeps_a_log_row_that_another_program_has_app
     append("out/log", "foreign\n")
     repeat(trained, lambda: append("out/log", "2\n"))
     assert read("out/log") == "header\n1\n2\nforeign\n2\n"
-    assert "out/log may have its lines twice" in trained.warnings[0]
+    assert "has run twice, so out/log has the lines of both runs" in trained.flaws[0]
 
 
 def test_a_scripts_checkpoint_rotation_deletes_no_extra_file_when_it_is_interrupted_and_run_again(job):

@@ -33,6 +33,7 @@ from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
 from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
 from orch_runtime.protocol.job_summary import summary_json
 from orch_runtime.protocol.leader.bad_hosts import is_excused
+from orch_runtime.protocol.leader.decisions import final_failure
 
 UNWRITTEN_KEPT = 4096
 
@@ -308,7 +309,7 @@ def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) 
     If the leader has recorded a failure in `cluster_state`, return that one. Otherwise return the earliest of `found`,
     the failures that the agent has seen itself, because later failures usually result from the first.
     """
-    if cluster_state is not None and (failure := cluster_state.failure or cluster_state.deferred_failure) is not None:
+    if cluster_state is not None and (failure := cluster_state.failure or final_failure(cluster_state)) is not None:
         return failure
     return min(found, key=lambda f: f.at or float("inf"), default=None)
 

@@ -16,6 +16,7 @@ from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderl
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import main_worker, setup_failures
 from orch_runtime.protocol.leader.bad_hosts import is_excused
+from orch_runtime.protocol.leader.decisions import final_failure
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
 LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
@@ -237,7 +238,7 @@ class Shutdown:
             return cluster_state.status
         if self._signals:
             return self.how
-        if failure is not None or cluster_state is None or cluster_state.deferred_failure is not None:
+        if failure is not None or cluster_state is None or final_failure(cluster_state) is not None:
             return JobStatus.FAILED
         if cluster_state.stop:
             return JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED

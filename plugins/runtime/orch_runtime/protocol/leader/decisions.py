@@ -2,11 +2,13 @@
 
 import json
 
-from orch_core.contracts.cluster_state import ClusterState, replace_if_changed
+from orch_core.contracts.cluster_state import ClusterState, Failure, replace_if_changed
+from orch_core.contracts.ids import WorkerId
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 WARNING = "warning: "  # begins the name of a decision whose remaining text is a warning about the job's result
 RUN_WARNING = f"@{WARNING}"  # the same, for a warning that a resumed job does not inherit
+FLAW = "flaw: "  # like WARNING, for a difference in the results that makes the job fail at its end
 REQUEUE = "@requeue"  # the signal at which the script's framework would requeue its Slurm job; not inherited
 
 
@@ -27,6 +29,15 @@ def warnings_in(cluster_state: ClusterState) -> tuple[str, ...]:
     """
     of_workers = (name.partition(WARNING)[2] for name, _ in cluster_state.decisions if is_warning(name))
     return (*cluster_state.warnings, *of_workers)
+
+
+def final_failure(cluster_state: ClusterState) -> Failure | None:
+    """Return the error with which the job fails once it has saved its state, or None if nothing is wrong so far."""
+    flaws = [(name.removeprefix(FLAW), worker) for name, worker in cluster_state.decisions if name.startswith(FLAW)]
+    if cluster_state.deferred_failure is not None or not flaws:
+        return cluster_state.deferred_failure
+    message = f"{'; '.join(text for text, _ in flaws)}. The weights are not affected, and are in the last checkpoint"
+    return Failure(WorkerId(json.loads(flaws[0][1])), "exit", message, exit_code=1)
 
 
 def is_warning(name: str) -> bool:

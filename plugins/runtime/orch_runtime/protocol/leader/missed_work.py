@@ -17,7 +17,7 @@ from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.rollback import roll_back
 
-REPEATS_WORK = "the main worker was lost in code that only it runs"
+REPEATS_WORK = "code that only the main worker runs was left incomplete"
 REPEATS = 3  # for the same code, because the code itself may be what ends the main worker
 YOUNG_S = 300.0  # a job that has trained for less may begin anew, even if it has a later checkpoint or writes none
 

@@ -276,7 +276,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, due = checkpoint_schedule.order(new, wall)
         next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
         check_at = min((t for t in (check_at, next_stuck, next_save, next_recut) if t is not None), default=None)
-    if new.status is JobStatus.STOPPED and (failure := new.deferred_failure or main_worker.missed_end(new, wall)):
+    is_stopped = new.status is JobStatus.STOPPED
+    if is_stopped and (failure := decisions.final_failure(new) or main_worker.missed_end(new, wall)):
         new = _failed(new, failure, wall)
     # The branches above may have found another failure of updated code.
     new = code_updates.contain_failure(new, wall)
@@ -456,13 +457,13 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     )
     failure = None
     if final_status is JobStatus.STOPPED:
-        failure = cluster_state.deferred_failure or main_worker.missed_end(cluster_state, wall)
+        failure = decisions.final_failure(cluster_state) or main_worker.missed_end(cluster_state, wall)
     elif final_status is JobStatus.FINISHED and main_worker.is_missing(cluster_state, cluster_state.ended):
         can_start = _can_repeat_end(cluster_state, observed, now)
         cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)
         failure = cluster_state.failure
     elif final_status is JobStatus.FINISHED:
-        failure = cluster_state.deferred_failure
+        failure = decisions.final_failure(cluster_state)
     if failure is not None:
         return _failed(cluster_state, failure, wall)
     if cluster_state.finished is None:

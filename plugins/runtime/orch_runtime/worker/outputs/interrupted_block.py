@@ -68,6 +68,7 @@ class InterruptedBlock:
         keeper: FileKeeper,
         writers: OpenWriters,
         warn: Callable[[str], None],
+        fail_at_end: Callable[[str], None],
         *,
         first_run: float,
     ) -> None:
@@ -76,6 +77,7 @@ class InterruptedBlock:
         self._keeper = keeper
         self._writers = writers
         self._warn = warn
+        self._fail_at_end = fail_at_end
         self.earlier = Attempt(run=run)
         self.logged_at = -1
         with suppress(OSError, ValueError):
@@ -152,7 +154,9 @@ class InterruptedBlock:
             with self._writers.rewritten(self._repeated):
                 doubled = [path for path, span in self._repeated.items() if not _drop_repetition(path, *span)]
             if doubled:
-                self._warn(f"{attempt.name} has run twice, so {listed(doubled)} may have its lines twice")
+                self._fail_at_end(
+                    f"{attempt.name} has run twice, so {listed(doubled)} has the lines of both runs: remove one set"
+                )
         self.present = None
         self._repeated = {}
         self._awaited = ""

@@ -53,7 +53,8 @@ class ScriptOutputs:
     It is active only inside ``with outputs.watched():``. Elsewhere its methods do nothing.
 
     Args:
-        warn: A function that warns the user that a file may differ from that of a run without failures.
+        warn: A function that gives a notice about a file, such as one of which two versions are kept.
+        fail_at_end: A function that reports a wrong file, because of which the job must not succeed.
         restart: A function that ends this process, so that the agent starts a replacement.
 
     Attributes:
@@ -67,11 +68,13 @@ class ScriptOutputs:
         setting: WorkerSettings,
         position: ScriptPosition,
         warn: Callable[[str], None],
+        fail_at_end: Callable[[str], None],
         restart: Callable[[str], NoReturn],
     ) -> None:
         self._setting = setting
         self._position = position
         self._report = warn
+        self._fail_at_end = fail_at_end
         self.attempts = SetupAttempts(setting, position, self._is_own, self._warn, self.stop, restart)
         self.main_progress: MainProgress | None = None
         self.is_fast_forwarding = position.is_fast_forwarding
@@ -141,7 +144,13 @@ class ScriptOutputs:
             self.main_progress = MainProgress(folder, run, first_run=record.began_at)
             self._logs.note_start(record.paths(Use.LOG))
             self._block = InterruptedBlock(
-                folder / "block", run, self._keeper, self._writers, self._warn, first_run=record.began_at
+                folder / "block",
+                run,
+                self._keeper,
+                self._writers,
+                self._warn,
+                self._fail_at_end,
+                first_run=record.began_at,
             )
             if (earlier := self._block.earlier).name == END and earlier.run == run and earlier.obstacle:
                 raise IncompleteEnd(

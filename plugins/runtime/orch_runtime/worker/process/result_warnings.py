@@ -1,8 +1,11 @@
-"""The one function through which any part of a worker warns about the job's result.
+"""The one function through which any part of a worker gives a notice about the job.
 
-A warning is printed once, and appears in the job's status, in its summary and on the dashboard. Use it whenever the
-weights, a logged value or a file may differ from what the user expects, or when the job lacks speed or safety that the
-user has asked for. A message that only describes what orch is doing is printed instead.
+A notice is printed once, and appears in the job's status, in its summary and on the dashboard. Use it for something
+that leaves the result right, as when the job lacks speed or safety that the user has asked for. A message that only
+describes what orch is doing is printed instead.
+
+A wrong result is an error. Raise LoopError before the damage if that is possible. If only a file is wrong, call
+`Decisions.fail_at_end`, so that no training is lost.
 """
 
 import sys

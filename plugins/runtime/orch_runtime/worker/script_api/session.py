@@ -139,7 +139,9 @@ class Session:
             has_restored=lambda: self.steps.has_restored,
             is_in_pass=lambda: self.loops.context.current_pass.report is not None,
         )
-        self.outputs: ScriptOutputs = ScriptOutputs(setting, position, result_warnings.warn, bridge.restart)
+        self.outputs: ScriptOutputs = ScriptOutputs(
+            setting, position, result_warnings.warn, self.decisions.fail_at_end, bridge.restart
+        )
         self.reporter = Reporter(
             setting,
             bridge,
@@ -422,6 +424,15 @@ class Session:
         """Whether the worker in slot `w0` is still running the script's code before the training loop."""
         self._bridge.job_runs()  # waits for the first cluster state
         return self._bridge.main_prepares
+
+    @property
+    def changed_generation(self) -> int:
+        """The generation of the latest rollback, apart from those that only let the main worker's code run again."""
+        if not self.setting.generation:
+            return 0
+        self._bridge.job_runs()  # waits for the first cluster state
+        rollbacks = self._bridge.news.rollbacks
+        return max((rollback.generation for rollback in rollbacks if rollback.missed_at is None), default=0)
 
     def set_main_duties(self, duties: MainDuties) -> None:
         """Tell the job which parts of the script must not run without a worker in slot `w0`.

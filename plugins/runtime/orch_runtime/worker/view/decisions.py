@@ -16,13 +16,14 @@ from typing import Any, Final, cast
 from orch_core.timeouts import scaled
 from orch_runtime.local import known_secrets
 from orch_runtime.protocol.checkpoint.manifest_types import DecisionEntries, Manifest, RunMetadata
-from orch_runtime.protocol.leader.decisions import RUN_WARNING, WARNING, is_warning
+from orch_runtime.protocol.leader.decisions import FLAW, RUN_WARNING, WARNING, is_warning
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 SETUP: Final = "setup"  # the key of the decisions in a manifest
 PROGRAM_PREFIX = "@"  # the prefix of decisions that are valid for one version of the code and the arguments in one run
 STATE_PREFIX = "#"  # the prefix of decisions that describe the training state, which every resumed job inherits
+FLAWS_KEPT = 4
 WARNINGS_KEPT = 30  # for the summary; further ones are only printed
 WARNING_LENGTH = 1000
 DELIVERY_S = scaled(5.0)  # the longest wait for the leader to commit a warning
@@ -179,6 +180,22 @@ class Decisions:
         if not (self._is_local or has_no_leader):
             self._bridge.await_decision(name, DELIVERY_S)
 
+    def fail_at_end(self, text: str) -> None:
+        """Report the wrong or missing output that `text` describes. The job finishes its training, and then fails.
+
+        A job that resumes from a later checkpoint inherits the error.
+        """
+        name = FLAW + known_secrets.redact(text)[:WARNING_LENGTH]
+        if name in self._known:
+            return
+        print(
+            f"orch: training continues, but the job will fail: {name.removeprefix(FLAW)}", file=sys.stderr, flush=True
+        )
+        if sum(known.startswith(FLAW) for known in self._known) < FLAWS_KEPT:
+            self.record(name, self._setting.worker)
+            if not self._is_local:
+                self._bridge.await_decision(name, DELIVERY_S)
+
     def for_manifest(self) -> DecisionEntries:
         """Return the values that the workers have agreed on, as checkpoint metadata for a resumed job to inherit."""
         if "_inherited" not in vars(self):  # the script uses no framework
@@ -212,9 +229,9 @@ class Decisions:
             return self._settle(SETUP, new)
         manifest, goes_back = origin
         before: dict[str, Any] = manifest.get(SETUP, new | {"earlier_release": True})
-        for name in before["decisions"]:
-            if name.startswith(WARNING):  # it still applies to the state that this run has started from
-                self.record(name, True)
+        for name, text in before["decisions"].items():
+            if name.startswith((WARNING, FLAW)):  # it still applies to the state that this run has started from
+                self.record(name, _decoded(text))
         new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(STATE_PREFIX)}
         continues = manifest.get("args") == self._run_metadata["args"] and not goes_back
         inherited = before if continues else new | {"earlier_release": before["earlier_release"]}
