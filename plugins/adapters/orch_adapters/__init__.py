@@ -9,7 +9,8 @@ that saves and logs, like rank 0 under torchrun.
 * :mod:`.training` runs the steps, and :mod:`.micro_batches` loads their data. :mod:`.shared_evaluation` distributes
   evaluation batches among the workers. :mod:`.order_generators` and :mod:`.own_generators` make them shuffle alike.
 * :mod:`.custom_loop` runs the steps of a hand-written training loop. :mod:`.accumulating_loop` lets such a loop
-  exchange gradients only once per optimizer step.
+  exchange gradients only once per optimizer step. :mod:`.loop_habits` finds what keeps its batches whole, and
+  :mod:`.counted_iterators` restores the further iterators that it reads.
 * :mod:`.collectives` emulates the script's reduce and gather calls.
 * :mod:`.lost_histories` warns if a library's in-memory log was lost with the main worker.
 * :mod:`.logged_values` records the numbers that the script logs as metrics of the job.
@@ -32,6 +33,7 @@ from orch_adapters.job_setup.folders import avoid_own_checkpoint, claim_folder, 
 from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
 from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
+from orch_adapters.loop_habits import iterators_read_in
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
@@ -42,7 +44,7 @@ from orch_adapters.rank_state import RankObjects, RankState
 from orch_adapters.shard_checksums import checksum_share
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.step_layout import MicroBatchLoader
-from orch_adapters.training import Training, ranks_of, start
+from orch_adapters.training import READS_ITERATOR, Training, ranks_of, start
 from orch_adapters.world_size import show_world_size, world_size_for
 from orch_adapters.write_turns import WriteTurns
 from orch_runtime.api.patches import Patch
@@ -70,6 +72,7 @@ from orch_runtime.api.variables import (
 
 __all__ = [
     "APPEND",
+    "READS_ITERATOR",
     "AccumulatingLoop",
     "CustomLoop",
     "EarlierState",
@@ -116,6 +119,7 @@ __all__ = [
     "is_own",
     "is_own_module",
     "is_repeating",
+    "iterators_read_in",
     "listed",
     "load",
     "main_first",

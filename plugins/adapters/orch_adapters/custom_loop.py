@@ -21,9 +21,10 @@ from typing import Any
 
 from torch import Tensor
 
+from orch_adapters import loop_habits
 from orch_adapters.collectives.rank_values import RankValues
 from orch_adapters.step_layout import MicroBatchLoader
-from orch_adapters.training import Training
+from orch_adapters.training import READS_ITERATOR, Training
 from orch_core.contracts.errors import LoopError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
@@ -33,6 +34,7 @@ from orch_runtime.api.training import (
     Iteration,
     IterationStage,
     Passes,
+    frames_to_loop,
     local_variables,
 )
 from orch_runtime.api.trials import ADD, Division, Outcome, Piece
@@ -42,6 +44,7 @@ from orch_runtime.api.variables import (
     PassVariables,
     Place,
     Snapshot,
+    count_of,
     detached,
     is_equal,
     later_places,
@@ -52,6 +55,8 @@ from orch_runtime.api.variables import (
     shown,
     undoable,
 )
+
+SKIP_LATER = "they would share each batch if the test came after the backward pass, and called zero_grad() there"
 
 
 class CustomLoop(AdapterLoop):
@@ -84,6 +89,7 @@ class CustomLoop(AdapterLoop):
         self._joins_within = joins_within
         self._loss_factor = loss_factor
         self._has_begun = False
+        self._may_divide = True
         self._continues = continues
         self._before: Snapshot | None = None  # when the present run of the body began
         self._observed = Outcome()  # the outcome of that run up to its backward pass
@@ -112,7 +118,7 @@ class CustomLoop(AdapterLoop):
             self._before = self._training.state.dormant.snapshot()
         else:
             self._before = self._training.open_step(self._micro_batches)
-            self._samples = self._training.trials.due_samples() if self._body is not None else ()
+            self._samples = self._training.trials.due_samples() if self._may_divide else ()
         if self._body is not None:
             self._body.begin({})
             self._reached.begin()
@@ -133,9 +139,9 @@ class CustomLoop(AdapterLoop):
             reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
             if training.ranks:
                 raise NeedsTorchrun(f"--per-worker-batches needs a plain loop over the data, but {reason}") from error
-            if training.run.shards > 1 and not self._continues:
-                training.idle_warning.report(reason, remedy="`for batch in loader:` would let them share each batch")
-            self._micro_batches.decide = lambda micro_batches, shards: Division.NONE
+            self._keep_whole(reason, "`for batch in loader:` would let them share each batch")
+            if (described := Body.at(frames_to_loop(frame)[-1], is_one_pass=False)) is not None:
+                self._count_iterators(described)
             if not self._joins_within:
                 self._forbid_joins_within_epochs()
             return
@@ -144,9 +150,27 @@ class CustomLoop(AdapterLoop):
         assigned = {name for name in body.assigned_anew if not training.state.existed((scope, name))}
         self._temporaries = body.targets | assigned
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
+        if not training.ranks and (line := loop_habits.data_dependent_exit(body)):
+            self._keep_whole(f"line {line} skips a batch because of its samples", SKIP_LATER)
         self._reached = PassVariables(
             body.frame, body.names, body.targets | body.assigned_anew, training.session.prepared
         )
+
+    def _keep_whole(self, reason: str, remedy: str) -> None:
+        """Leave the batches of this loop undivided and without trials, and tell the user why workers are idle."""
+        if self._training.run.shards > 1 and not self._continues:
+            self._training.idle_warning.report(reason, remedy)
+        self._micro_batches.decide = lambda micro_batches, shards: Division.NONE
+        self._may_divide = False
+
+    def _count_iterators(self, body: Body) -> None:
+        """Make the position of each iterator that the loss reads a part of the training state."""
+        iterators = self._training.iterators
+        iterators.read_by_loss = loop_habits.iterators_read_in(body.first_part)
+        for name in sorted(iterators.read_by_loss - loop_habits.assigned_in_loops(body)):
+            variables = body.frame.f_locals if name in body.frame.f_locals else body.frame.f_globals
+            if name in variables and count_of(variables[name]) is None:  # a counter is restored anyway
+                variables[name] = iterators.wrap(name, variables[name])
 
     @property
     def number(self) -> int:
@@ -270,7 +294,7 @@ class CustomLoop(AdapterLoop):
         """
         assert self._body is not None
         if iterators := self._training.trials.advanced_iterators():
-            return f"the loss reads the iterator {iterators}"
+            return f"{READS_ITERATOR} {iterators}"
         if self._loss is None:
             return ""
         return read_too_early(Callers.of(sys._getframe(), self._body, is_replay=False), self._body, self._temporaries)

@@ -2,13 +2,19 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from orch_runtime.api.training import Carried, Run, adapter_session
-from orch_runtime.api.trials import Evidence, Outcome, Piece, graph_checksum
+from orch_runtime.api.trials import Evidence, Outcome, Piece, Unmerged, graph_checksum
 from orch_runtime.api.variables import SENT_BYTES, UNSENDABLE, can_send
+
+UNSENT = (
+    "{name} cannot be sent to other workers, so it would be missing or cover only a part of the batch: keep it to "
+    f"numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
+)
 
 
 class ShardReport(NamedTuple):
@@ -97,17 +103,13 @@ class OutcomeExchange:
             evidence.add_graphs(graphs)
             for number, loss, results, *rest in rows:
                 weighted = loss if loss is None or weight == total else loss * weight / total if weight else 0.0
-                parts[number].append(Outcome(weighted, self._without_unsendable(results), *rest))
+                parts[number].append(Outcome(weighted, self._with_stand_ins(results), *rest))
         return parts
 
     def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
         return {name: value if can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()}
 
-    def _without_unsendable(self, results: dict[str, Any]) -> dict[str, Any]:
-        for name in [name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE]:
-            self._session.warn(
-                f"{name} cannot be sent to other workers, so it is missing or covers only a part of the batch: keep it "
-                f"to numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
-            )
-            del results[name]
-        return results
+    def _with_stand_ins(self, results: dict[str, Any]) -> dict[str, Any]:
+        """Return `results` with a stand-in for each value that could not be sent. Its first use ends the job."""
+        unsent = (name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE)
+        return results | {name: Unmerged(partial(self._session.refuse, UNSENT.format(name=name))) for name in unsent}

@@ -4,7 +4,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from orch_adapters.step_layout import StepLayout
-from orch_runtime.api.training import Run, adapter_session
 from orch_runtime.api.trials import (
     ADD,
     CONCATENATE,
@@ -21,6 +20,7 @@ from orch_runtime.api.trials import (
 )
 from orch_runtime.api.variables import Snapshot
 
+THE_LOSS = "the loss"
 FALLBACK_RULES = (*MEANS, ADD, CONCATENATE)  # for the parts of a value whose rule no trial has found
 
 
@@ -29,10 +29,13 @@ class OutcomeMerger:
 
     Each value needs a rule, such as sum or mean. A framework's adapter or torchmetrics may declare the rule. orch can
     also find it by computing a batch both whole and in parts, and checking which rule makes the results agree.
+
+    Attributes:
+        unverified: The names of the values in the latest call of :meth:`merge` that may be wrong, for lack of a rule.
     """
 
-    def __init__(self, run: Run, layout: StepLayout, declared: Mapping[str, list[str]]) -> None:
-        self._session = adapter_session(run)
+    def __init__(self, layout: StepLayout, declared: Mapping[str, list[str]]) -> None:
+        self.unverified: list[str] = []
         self._layout = layout
         self._declared = declared
 
@@ -48,10 +51,7 @@ class OutcomeMerger:
             results: Whether to merge results such as logged values. If False, they are taken from the first part.
         """
         part_rules, sequence_rules = self._rules(start, evidence)
-        if results:
-            for outcomes in parts.values():
-                for name in _missing_in_some(outcomes):
-                    self._warn_unverified(name)
+        self.unverified = [name for outcomes in parts.values() for name in _missing_in_some(outcomes) if results]
         merge_parts = self._merger(part_rules, FALLBACK_RULES)
         whole = [joined(parts[number], start, merge_parts, results=results) for number in sorted(parts)]
         return in_sequence(whole, start, self._merger(sequence_rules, (ADD, LAST)))
@@ -77,17 +77,11 @@ class OutcomeMerger:
         return part_rules, with_declared(evidence.sequence_rules, sequence_rules)
 
     def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
-        return lambda parts: merge(parts, known, fallback, self._warn_unverified)
-
-    def _warn_unverified(self, name: str) -> None:
-        self._session.warn(
-            f"{name} was computed on parts of a batch, and orch could not verify how they combine, so it may differ "
-            f"from that of {'torchrun' if self._layout.ranks else 'plain Python'}: --shards 1 keeps batches whole"
-        )
+        return lambda parts: merge(parts, known, fallback, self.unverified.append)
 
 
 def _missing_in_some(outcomes: Sequence[Outcome]) -> list[str]:
     """Return the sorted names of the results that some parts of a batch have produced and others have not."""
-    names = [{*outcome.results, *([] if outcome.loss is None else ["the loss"])} for outcome in outcomes]
+    names = [{*outcome.results, *([] if outcome.loss is None else [THE_LOSS])} for outcome in outcomes]
     all_names = {name for part_names in names for name in part_names}
     return sorted(all_names - all_names.intersection(*names))

@@ -6,6 +6,7 @@ all of these effects on every worker. Otherwise each worker evaluates all batche
 
 import functools
 import math
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from orch_adapters.rank_dependence import RankAttributes, interrupted_at, write_calls
 from orch_adapters.training import Training
-from orch_runtime.api.training import NamedBuffer
+from orch_runtime.api.training import AdapterSession, NamedBuffer
 from orch_runtime.api.trials import LAST, Outcome, declared_rules, in_sequence, merge
 from orch_runtime.api.variables import (
     APPEND,
@@ -35,9 +36,10 @@ from orch_runtime.api.variables import (
 
 RANGES = 4  # of batches for each shard, so that little is computed again after a death
 FIRST_COPIED_BYTES = 64 << 20  # for the first batch, after which a step that cannot be shared has to be undone
+UNSHARED = "every worker evaluates all batches"  # the name of a decision, which outlasts a return to a checkpoint
 MAIN_WRITES = (
-    "the evaluation step writes or prints only on the main worker, which has evaluated only a part of the batches at "
-    "step {step}, so that output is incomplete. From now on every worker evaluates all batches"
+    "orch: the evaluation step writes or prints only on the main worker, which has evaluated only a part of the "
+    "batches at step {step}. From now on every worker evaluates all batches"
 )
 
 Range = tuple[list[tuple[dict[str, Any], Changes]], bool, list[bool]]  # batches, on the main worker?, has each written?
@@ -66,7 +68,7 @@ def share(
         if `evaluate` reads its rank, returns something that cannot be sent, or changes anything other than `lists` and
         torchmetrics objects. Its changes are then undone, and from now on every worker must evaluate all batches.
     """
-    if not training.shares_evaluations or not batches:
+    if not training.shares_evaluations or not batches or training.session.decisions.get(UNSHARED):
         return None
     count = min(len(batches), RANGES * training.run.shards)
     edges = [len(batches) * index // count for index in range(count + 1)]
@@ -108,7 +110,7 @@ def share(
     if _only_main_writes(ranges):
         training.shares_evaluations = False
         if training.run.is_main:
-            training.session.warn(MAIN_WRITES.format(step=training.session.steps_applied))
+            _complete_output(training.session)
     start = Snapshot(training.objects)
     rules = declared_rules(start.table)[1]
     batch_outcomes = [Outcome(None, *row) for rows, _, _ in ranges for row in rows]
@@ -120,6 +122,15 @@ def load(loader: Any, batches: Sequence[Sequence[int]]) -> Iterator[Any]:
     processes = loader.num_workers if len(batches) > 1 else 0
     options = {"collate_fn": loader.collate_fn, "worker_init_fn": loader.worker_init_fn}
     return iter(DataLoader(loader.dataset, batch_sampler=[*map(list, batches)], num_workers=processes, **options))
+
+
+def _complete_output(session: AdapterSession) -> None:
+    """Let the job repeat this evaluation unshared, if the main worker's partial output may have gone to a file."""
+    step = session.steps_applied
+    print(MAIN_WRITES.format(step=step), file=sys.stderr, flush=True)
+    if files := session.outputs.main_only_files(unwatched=False):
+        session.decisions.decide(UNSHARED, True)
+        session.repeat_main_code(step, files)
 
 
 def _only_main_writes(ranges: Sequence[Range]) -> bool:

@@ -21,6 +21,7 @@ merges the outcomes.
 import functools
 import math
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -31,6 +32,7 @@ from orch_adapters.collectives import group_test
 from orch_adapters.collectives.calls import Collectives
 from orch_adapters.collectives.influence import InfluenceTest
 from orch_adapters.collectives.rank_values import RankValues
+from orch_adapters.counted_iterators import CountedIterators
 from orch_adapters.idle_warning import IdleWarning
 from orch_adapters.job_setup import end_setup
 from orch_adapters.job_setup.decisions import decide
@@ -41,14 +43,24 @@ from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, mak
 from orch_adapters.notices import Notices
 from orch_adapters.order_generators import agree_on_order
 from orch_adapters.outcome_exchange import OutcomeExchange
-from orch_adapters.outcome_merger import OutcomeMerger
+from orch_adapters.outcome_merger import THE_LOSS, OutcomeMerger
 from orch_adapters.process_count import check_shards, of_command
+from orch_adapters.shared_trial import NOISE_FACTOR
 from orch_adapters.step_layout import MicroBatchLoader, StepLayout
 from orch_adapters.trial_schedule import TrialSchedule
 from orch_adapters.world_size import check_splits
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.script_source import is_own
-from orch_runtime.api.training import Batch, Generators, Run, adapter_session, current
+from orch_runtime.api.training import (
+    Batch,
+    Generators,
+    Run,
+    adapter_session,
+    current,
+    device_generator_state,
+    seed_of,
+    set_device_generator_state,
+)
 from orch_runtime.api.trials import (
     FIRST_TRIALS,
     SAMPLES,
@@ -75,6 +87,24 @@ from orch_runtime.api.variables import (
     scopes_of,
     sendable,
     undoable,
+)
+
+READS_ITERATOR = "the loss reads the iterator"
+UNVERIFIED_OVER_RANKS = (
+    "{name} was computed on each rank's batch, and orch could not verify how they combine, so it may differ from that "
+    "of torchrun"
+)
+NOT_MERGED = (
+    "{name} was computed on parts of a batch, and neither a sum, a mean nor another worker can give its value for the "
+    "whole batch: keep the batches whole with --shards 1"
+)
+PARTLY_SKIPPED = (
+    "the script has skipped a part of the batch of step {step}, where one process would skip all of it or nothing. No "
+    "update was made for it: resume the job with --shards 1, which keeps the batches whole"
+)
+STALE_ITERATOR = (
+    "{obstacle}, whose position orch can neither restore nor hand to another worker, so training would continue with "
+    "other samples. Put these samples into the training data set, or choose them by the step's number"
 )
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
@@ -115,6 +145,7 @@ class Training:
         merges_results: Whether this object merges results, such as logged values, across a micro-batch's parts. If
             False, it reports the first part's results, and leaves the merging to the adapter.
         collectives: The record of the script's calls that would combine values across ranks.
+        iterators: The script's own iterators whose positions are part of the training state.
     """
 
     def __init__(self, run: Run, frame: FrameType | None) -> None:
@@ -122,6 +153,7 @@ class Training:
         self.session = adapter_session(run)
         self.layout = StepLayout(run, ranks_of(run))
         self.objects = ScriptObjects(scopes_of(frame))
+        self.iterators = CountedIterators(self.session.spec.seed)
         self.notices = Notices(run)
         self.state = ScriptState(self.objects, functools.partial(self.notices.warn, on_any_worker=True))
         self.reports = MissedReports(self.session, self.state)
@@ -134,6 +166,8 @@ class Training:
         self.declared: dict[str, list[str]] = {}
         self.merges_results = True
         self.shares_evaluations = True
+        self._own_losses: list[float] = []  # of the present step, in `compute_alone`
+        self._computed_steps = 0  # the job's first steps, without a gap, in which this process has run a pass
         self._opened = 0  # the number of steps that this process has begun
         self.idle_warning = IdleWarning(self.notices, self.collectives)
         self.trials = TrialSchedule(
@@ -148,7 +182,7 @@ class Training:
             make_piece=self._piece,
         )
         self.exchange = OutcomeExchange(run, self.trials.advanced_iterators)
-        self._merger = OutcomeMerger(run, self.layout, self.declared)
+        self._merger = OutcomeMerger(self.layout, self.declared)
         # The integration plugins, including released ones, use these two names.
         self.warn = self.notices.warn
         self.note_loss = self.exchange.note_loss
@@ -364,6 +398,7 @@ class Training:
         samples = self.trials.due_samples()
         is_chained = self.layout.division is Division.NONE
         for inputs in batch:
+            self._check_iterators()
             pieces, weight = self.weigh(inputs)
             outcomes = self._run_pieces(pieces, compute, is_chained=is_chained)
             suits_trial = samples and not self.ranks and len(pieces) <= (len(samples) if is_chained else 1)
@@ -371,6 +406,71 @@ class Training:
                 self.trials.record_pass(pieces, outcomes)
             self.exchange.send(pieces, outcomes, weight)
         return self.receive(samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True))
+
+    def whole_micro_batch(self, number: int) -> Any:
+        """Return the collated samples of the present step's micro-batch `number`, for :meth:`compute_alone`.
+
+        This also seeds the generators, because no pass does that for the script's code that follows.
+        """
+        self.session.seed_generators(seed_of("whole", self.session.spec.seed, self.run.step, number))
+        return self.layout.loader.collated(self.trials.samples(self.sizes[: number + 1])[number])
+
+    def compute_alone(
+        self, batch: Batch, number: int, compute: Callable[[], tuple[float | None, Mapping[str, Any]]]
+    ) -> Outcome:
+        """Run the micro-batch `number` of an undivided step on every worker, so that script code may come in between.
+
+        `compute` runs forward and backward, and its changes to the script's objects stay. After the step's last
+        micro-batch, all workers get the gradient and the buffers of the one that has the first shard.
+        """
+        self.session.allow_extra_passes()
+        loss, results = compute()
+        self._own_losses = [*self._own_losses[:number], loss or 0.0]
+        if number + 1 == self.micro_batches:
+            self._adopt_one_gradient(batch)
+        return Outcome(loss, detached(dict(results)), counts={SAMPLES: self.sizes[number]})
+
+    def _adopt_one_gradient(self, batch: Batch) -> None:
+        """Complete the step with the gradient in `.grad`. Any worker can supply it, also after a failure."""
+        gradients = self.session.take_gradients()
+        buffers = [buffer.clone() for buffer in self.session.prepared.buffer_tensors()]
+        for _ in batch:
+            self.session.put_gradients([None if gradient is None else gradient.clone() for gradient in gradients])
+            for buffer, value in zip(self.session.prepared.buffers, buffers, strict=True):
+                buffer.put(value)
+            self.run.log(loss=sum(self._own_losses))
+        self.close_step()
+
+    def changes_loss(self, number: int, compute: Compute, earlier: Snapshot) -> bool:
+        """Return whether the loss of micro-batch `number` depends on what the script has changed since `earlier`."""
+        samples = self.trials.samples(self.sizes[: number + 1])
+        passes = self.trials.passes(
+            samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True)
+        )
+        selection = ((number, range(len(samples[number]))),)
+        with Generators.now():
+            on_device = device_generator_state()
+            present = passes.run(selection)
+            repeated = passes.run(selection)
+            now = Snapshot(self.objects)
+            earlier.restore(earlier.changes())
+            try:
+                before = passes.run(selection)
+            finally:
+                now.restore(now.changes())
+                set_device_generator_state(on_device)
+        noise = NOISE_FACTOR * abs(repeated.loss - present.loss)
+        return abs(before.loss - present.loss) > noise + present.tolerance * abs(present.loss)
+
+    def _check_iterators(self) -> None:
+        """End the job if the loss reads an iterator, and another worker has computed some of the earlier steps."""
+        if self.session.is_rehearsal:
+            return
+        obstacle = self.trials.evidence.obstacle
+        if self._computed_steps == self.run.step:
+            self._computed_steps += 1
+        elif self._computed_steps < self.run.step and obstacle.startswith(READS_ITERATOR):
+            self.session.refuse(STALE_ITERATOR.format(obstacle=obstacle))
 
     def weigh(self, inputs: Sequence[Any]) -> tuple[list[Piece], float]:
         """Set the weight that the current shard has in the mean gradient.
@@ -460,11 +560,9 @@ class Training:
         changed = {path for outcomes in parts.values() for outcome in outcomes for path in outcome.changes}
         self.objects.changing |= changed
         if iterators := max((report.iterators for report in reports), default=""):
-            self.trials.keep_whole(f"the loss reads the iterator {iterators}")
-            self.session.warn(
-                f"the loss reads the iterator {iterators}, whose position orch cannot share between workers or "
-                f"restore, so the weights may differ: put its samples into the training data set"
-            )
+            self.trials.keep_whole(f"{READS_ITERATOR} {iterators}")
+            if self.ranks:
+                self.session.refuse(STALE_ITERATOR.format(obstacle=f"{READS_ITERATOR} {iterators}"))
         elif samples:
             self.trials.run_trial(samples, run_pieces)
         self._test_collectives(run_pieces, reads_iterators=bool(iterators))
@@ -474,7 +572,31 @@ class Training:
         if division is Division.NONE or has_only_losses:
             return [summed(parts[number]) for number in sorted(parts)]
         start = self.state.dormant.snapshot()
-        return self._merger.merge(parts, start, self.trials.evidence, results=self.merges_results)
+        merged = self._merger.merge(parts, start, self.trials.evidence, results=self.merges_results)
+        if not self._merger.unverified:
+            return merged
+        return self._verified(merged, self._merger.unverified, run_pieces, has_had_trial=bool(samples))
+
+    def _verified(
+        self, merged: list[Outcome], names: Sequence[str], run_pieces: RunPieces, *, has_had_trial: bool
+    ) -> list[Outcome]:
+        """Return the step's outcomes as one process computes them, because `merged` has guesses for `names`."""
+        if self.ranks:  # no single process is the reference
+            for name in names:
+                self.session.warn(UNVERIFIED_OVER_RANKS.format(name=name))
+            return merged
+        if self.run.step_is_skipped:  # its values are not finite
+            return merged
+        exact = self.trials.compute_undivided(run_pieces, has_had_trial=has_had_trial)
+        if exact is None:
+            self.session.refuse(NOT_MERGED.format(name=names[0]))
+        if THE_LOSS in names:
+            # A hand-written loop is inside its call of `backward()`, from which it cannot skip the batch any more.
+            if self.layout.loader.is_single or any(outcome.loss is not None for outcome in exact):
+                self.session.refuse(PARTLY_SKIPPED.format(step=self.run.step))
+            self.session.take_gradients()
+            return exact
+        return [replace(whole, loss=outcome.loss) for whole, outcome in zip(exact, merged, strict=True)]
 
     def _test_collectives(self, run_pieces: RunPieces, *, reads_iterators: bool) -> None:
         """Test whether the script's loss or gradient depends on values that it gets from other ranks.
@@ -482,7 +604,7 @@ class Training:
         The script may call collectives such as gather while it computes the loss, but orch only emulates the ranks. The
         test computes rank 0's batch again, with made-up values for the other ranks, and compares the results.
         """
-        is_possible = not (reads_iterators or self.trials.is_late_in_stream)
+        is_possible = not reads_iterators and self.layout.loader.can_repeat_batch
         if not (calls := self.collectives.take_due(may_repeat=is_possible)):
             return
         size = self.layout.sizes[0]
@@ -526,8 +648,10 @@ class Training:
     # ---------------------------------------------------------------- state for checkpoints and new workers
 
     def state_dict(self) -> dict[str, Any]:
-        return {"evidence": self.trials.state_dict(), "shares_evaluations": self.shares_evaluations}
+        state = {"evidence": self.trials.state_dict(), "shares_evaluations": self.shares_evaluations}
+        return state | {"iterators": dict(self.iterators.positions)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.trials.load_state_dict(state["evidence"])
         self.shares_evaluations &= state["shares_evaluations"]
+        self.iterators.positions = dict(state.get("iterators", {}))

@@ -3,18 +3,19 @@
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from itertools import accumulate, pairwise
+from typing import Any, NoReturn
 
 from orch_adapters.batch_order import OpaqueOrder
 from orch_adapters.idle_warning import NO_SPEED, IdleWarning
 from orch_adapters.main_worker.statements import MainStatements
-from orch_adapters.micro_batches import StreamMicroBatches
 from orch_adapters.notices import Notices, say
 from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.step_layout import StepLayout
 from orch_runtime.api.training import Run, adapter_session
 from orch_runtime.api.trials import (
     FIRST_TRIALS,
+    FURTHER_TRIALS,
     Division,
     Evidence,
     Outcome,
@@ -24,6 +25,8 @@ from orch_runtime.api.trials import (
     StepPass,
     Trial,
     TrialPasses,
+    TrialRun,
+    doubtful_steps,
 )
 from orch_runtime.api.variables import (
     DormantContainers,
@@ -37,7 +40,6 @@ from orch_runtime.api.variables import (
     listed,
 )
 
-LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
 REPORTED_TRIAL_S = 1.0  # a trial that takes longer gets a line of output
 
 
@@ -82,14 +84,6 @@ class TrialSchedule:
         """The findings so far on whether the current training loop's batches can be split among workers."""
         return self._evidence[self.site]
 
-    @property
-    def is_late_in_stream(self) -> bool:
-        """Whether the data is an IterableDataset, and training is past the step `LAST_STREAM_TRIAL`.
-
-        That far into a stream, it would take too long to read a step's samples a second time for a test.
-        """
-        return self._run.step > LAST_STREAM_TRIAL and isinstance(self._layout.loader, StreamMicroBatches)
-
     def decide(self, micro_batches: int, shards: int) -> Division:
         """Choose how to assign a step's micro-batches to shards, for example whole or split into parts.
 
@@ -108,14 +102,14 @@ class TrialSchedule:
         evidence = self.evidence
         step = self._run.step
         self._iterators = Table(), {}
-        has_single_part = max(self._run.shards, self._layout.ranks) == 1
-        if has_single_part or not evidence.wants_trial(step):
+        parts = max(self._run.shards, self._layout.ranks)
+        if parts == 1 or not evidence.wants_trial(step, parts, self._session.planned_steps):
             return []
         is_late = evidence.trials >= FIRST_TRIALS
         needs_merge_rules = bool(self._layout.ranks) and not is_late  # ranks divide a step whatever the evidence is
         if not evidence.can_divide(loader.accumulation) and not needs_merge_rules:
             return []
-        if is_late and self.is_late_in_stream:
+        if is_late and not loader.can_repeat_batch:
             return []
         sizes = (
             [len(span.positions) for span in self._layout.spans()[0][: self._layout.micro_batches]]
@@ -131,8 +125,30 @@ class TrialSchedule:
         table = Table(self._objects.table().entries | self._indirect_state.iterators.entries)
         if marks := idle_iterators(table):
             self._iterators = table, marks
-        samples = loader.samples(self._session.batch_start, sum(sizes))
-        return [micro_batch for micro_batch in (samples[: sizes[0]], samples[sizes[0] :]) if micro_batch]
+        return self.samples(sizes)
+
+    def samples(self, sizes: Sequence[int]) -> list[list[Any]]:
+        """Return the samples of each of the step's first micro-batches, which have these `sizes`."""
+        samples = self._layout.loader.samples(self._session.batch_start, sum(sizes))
+        return [samples[start:stop] for start, stop in pairwise((0, *accumulate(sizes))) if stop > start]
+
+    def compute_undivided(self, run_pieces: RunPieces, *, has_had_trial: bool) -> list[Outcome] | None:
+        """Compute the step's values once more on one worker, because no verified rule merges those of its shards.
+
+        A trial first looks for such rules, so that later steps need not do this. All workers must call the method.
+        It returns each micro-batch's outcome, or None if they cannot be sent.
+        """
+        samples = self.samples(self._layout.sizes)
+        if not has_had_trial and self.evidence.further_trials < FURTHER_TRIALS:
+            self.evidence.further_trials += 1
+            self.run_trial(samples[:2], run_pieces)
+        passes = self.passes(samples, run_pieces)
+        whole = tuple(enumerate(range(len(micro_batch)) for micro_batch in samples))
+        self._session.note_trial()
+        self._main_statements.is_in_trial = True
+        (packed,) = self._run.map(lambda _: passes.run(whole, intercepts=False).packed(), [None])
+        self._main_statements.is_in_trial = False
+        return None if packed is None else TrialRun.unpacked(packed).outcomes
 
     def advanced_iterators(self) -> str:
         """Return the comma-separated names of the script's own iterators that were read during this step.
@@ -143,14 +159,14 @@ class TrialSchedule:
         return listed(advanced(*self._iterators))
 
     def keep_whole(self, obstacle: str) -> None:
-        """Stop splitting batches among workers. The text `obstacle` gives the reason, for warnings to the user.
+        """Stop splitting batches among workers. The text `obstacle` gives the reason, for messages to the user.
 
-        If this step was going to test whether batches can be split, that test is cancelled. All workers must call this
-        method.
+        If this step was going to test whether batches can be split, that test is cancelled. If the step is split
+        already, the job ends. All workers must call this method.
         """
         was_divided = self.evidence.division(len(self._layout.sizes), self._run.shards) is not Division.NONE
         if was_divided and not self._layout.ranks:
-            self._session.warn(f"{obstacle}, so the results up to step {self._run.step} may differ from plain Python's")
+            self._refuse_division(f"{obstacle}, which is wrong in a divided batch")
         self.evidence.rule_out(obstacle)
         self._step_passes = {}
         if not self._layout.ranks:
@@ -218,6 +234,10 @@ class TrialSchedule:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._evidence = defaultdict(Evidence, {site: Evidence(**fields) for site, fields in state.items()})
 
+    def _refuse_division(self, problem: str) -> NoReturn:
+        steps = doubtful_steps(self.evidence.passed_at, self._run.step)
+        self._session.refuse(f"{problem}. {steps}, and keep the batches whole with --shards 1")
+
     def _announce_trials(self) -> None:
         purpose = (
             "how the values of parts of a batch combine" if self._layout.ranks else "whether workers may share a batch"
@@ -228,18 +248,17 @@ class TrialSchedule:
         )
 
     def _report_findings(self, before: Evidence, after: Evidence) -> None:
-        """Warn about problems found by the latest test of whether splitting a batch changes its results.
+        """Report the problems found by the latest test of whether splitting a batch changes its results.
 
         `before` and `after` are the findings without and with that test. It may show that earlier steps split their
-        batches although this changed the results. It may also show that a batch cannot be split enough to keep all
-        workers busy.
+        batches although this changed the results, which ends the job. It may also show that a batch cannot be split
+        enough to keep all workers busy.
         """
         division = before.division(len(self._layout.sizes), self._run.shards)
         if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, division)):
-            self._session.warn(
-                f"step {self._run.step} shows that {refuted} of earlier steps may differ from plain Python's, because "
-                f"their batches were divided. From here on orch divides them as this step allows"
-            )
+            self._refuse_division(f"{refuted} of step {self._run.step} differs when the batch is divided among workers")
+        if after.trials > before.trials:
+            after.passed_at = self._run.step
         if after.obstacle and not after.uses_all(len(self._layout.sizes), self._run.shards):
             self._idle_warning.report(after.obstacle)
         elif after.trials <= FIRST_TRIALS and (size := sum(self._layout.sizes)) < self._run.shards:

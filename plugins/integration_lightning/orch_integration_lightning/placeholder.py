@@ -1,7 +1,8 @@
 """The stand-in that the Trainer's loop and its hooks receive instead of a training batch.
 
 The hooks run once per batch on every worker, but each worker loads only its own samples, and only when it computes
-them. A hook that changes or inspects its batch therefore cannot work, and is refused.
+them. A script whose hooks are seen to use their batch gets no stand-ins (:mod:`.batch_hooks`). Any other use of one is
+refused.
 """
 
 import sys

@@ -7,6 +7,9 @@ callbacks run on every worker as on one process.
 
 The Trainer clears `.grad` after the first `training_step`. So the gradients are put aside until it asks for a backward
 pass.
+
+If a hook needs real batches, every worker computes each of them when the Trainer asks for it. The workers then adopt
+the gradient of one of them, after the step's last batch.
 """
 
 import contextlib
@@ -23,7 +26,19 @@ from typing import Any
 import torch
 
 import orch_adapters
-from orch_adapters import APPEND, EarlierState, MixedIn, Outcome, Override, Piece, Snapshot, Training, curve_name, say
+from orch_adapters import (
+    APPEND,
+    EarlierState,
+    MixedIn,
+    Outcome,
+    Override,
+    Piece,
+    Snapshot,
+    Training,
+    curve_name,
+    listed,
+    say,
+)
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import (
     device_batches,
@@ -32,6 +47,7 @@ from orch_integration_lightning import (
     setup_hooks,
     unsupported_settings,
 )
+from orch_integration_lightning.batch_hooks import BATCH_HOOKS, need_for_whole_batches
 from orch_integration_lightning.logged_curves import LoggedCurves
 from orch_integration_lightning.placeholder import LIGHTNING, MicroBatch, Placeholder
 from orch_integration_lightning.trainer_checkpoints import Files, agree_on_paths
@@ -55,7 +71,6 @@ PATCH = Patch(
 OUTPUT = "the output of training_step()"
 STOPS = "trainer.should_stop"
 STATISTICS = "the running statistics of BatchNorm"
-BATCH_HOOKS = ("on_train_batch_start", "on_train_batch_end")
 IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes of the module that the Trainer sets
 
 
@@ -73,7 +88,7 @@ class OnOrch(MixedIn):
     added_attributes = (
         *("run", "training", "batches", "files", "curves", "devices", "nodes", "continues_other", "step_arguments"),
         *("_epochs", "_is_training", "_outcomes", "_applied", "_grads", "_replaced", "_in_pass", "_has_statistics"),
-        *("_lock", "_plain_logs"),
+        *("_lock", "_plain_logs", "_hook_changes", "_shown"),
     )
     framework: str
     devices = nodes = 1  # as the script asks for them; the devices are those of all nodes
@@ -101,6 +116,8 @@ class OnOrch(MixedIn):
         self._grads: list[tuple[torch.nn.Parameter, torch.Tensor | None]] = []
         self._replaced: list[tuple[Any, str]] = []
         self._in_pass = False
+        self._shown: dict[str, float] = {}  # logged values that the job has yet to get
+        self._hook_changes = 0  # the times that batch hooks have changed the script's objects within a step
         self._has_statistics = False  # of BatchNorm layers, which differ between ranks
         self._lock: int | None = None
 
@@ -276,7 +293,12 @@ class OnOrch(MixedIn):
         if self.batches is not None:
             raise NeedsTorchrun("the Trainer cannot train on orch with several train dataloaders: join their data")
         self.batches = TrainBatches(
-            trainer, self.training, dataloader, devices=self.devices, next_epoch=lambda: self._epochs.next()
+            trainer,
+            self.training,
+            dataloader,
+            devices=self.devices,
+            next_epoch=lambda: self._epochs.next(),
+            why_whole=need_for_whole_batches(trainer, self.framework.partition(".")[0]),
         )
         return self.batches
 
@@ -390,66 +412,102 @@ class OnOrch(MixedIn):
 
         The first call in an optimizer step computes all of its micro-batches, together with the other workers.
         """
-        if not isinstance(batch, Placeholder):
+        assert self.batches is not None
+        given = self.batches.newest
+        is_placeholder = isinstance(batch, Placeholder)
+        if given is None or not (is_placeholder or self.batches.are_real):
             raise NeedsTorchrun("the Trainer trains on orch with one DataLoader: do not put it into a list or dict")
-        given = batch.orch_micro_batch
-        if not given.number:
-            self._compute_step(given, rest)
-        elif given.size:
-            self._check_hooks()
         if not given.size:
             return torch.zeros((), device=self.root_device, requires_grad=True)
-        outcome = self._outcomes[given.number]
+        outcome = self._shared_outcome(given, rest) if is_placeholder else self._own_outcome(batch, given, rest)
         trainer = self._trainer
-        self.training.apply(outcome)
-        is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
-        self._applied = self.training.state.dormant.snapshot() if is_followed else None
         shown = log_replay.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
-        self.run.log(**{curve_name(name): value for name, value in shown.items()})
+        self._shown |= {curve_name(name): value for name, value in shown.items()}
+        if not self.training.session.is_before_exchange:  # real batches are exchanged after the step's last one
+            self.run.log(**self._shown)
+            self._shown = {}
         trainer.should_stop = trainer.should_stop or any(part.results.get(STOPS) for part in outcome.parts or [outcome])
         if outcome.loss is None:
             return None
         loss = torch.tensor(outcome.loss * trainer.accumulate_grad_batches, device=self.root_device, requires_grad=True)
         return {"loss": loss, **outcome.results.get(OUTPUT, {})}
 
-    def _check_hooks(self) -> None:
-        """Warn if a batch hook has set a module attribute too late for `training_step` to see it.
+    def _shared_outcome(self, given: MicroBatch, rest: tuple[Any, ...]) -> Outcome:
+        """Apply and return the outcome of a micro-batch. For a step's first one, the workers compute all of them."""
+        if given.number:
+            self._check_hooks(given, rest)
+        else:
+            self._compute_step(given, rest)
+        outcome = self._outcomes[given.number]
+        self.training.apply(outcome)
+        is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
+        self._applied = self.training.state.dormant.snapshot() if is_followed else None
+        return outcome
 
-        All micro-batches of an optimizer step are computed at once, before the hooks between them run.
+    def _own_outcome(self, batch: Any, given: MicroBatch, rest: tuple[Any, ...]) -> Outcome:
+        """Compute the real `batch` on this worker, as one process would, and return its outcome."""
+        if given.number:
+            self._put_gradients_back()  # the Trainer has not asked for them if the last batch had no loss
+        else:
+            self.training.session.take_gradients()
+        with self._computing():
+            outcome = self.training.compute_alone(given.step, given.number, lambda: self._pass(batch, rest, scale=1.0))
+        if not given.number:
+            self._put_gradients_aside()
+        self._outcomes = [outcome]
+        return outcome
+
+    def _check_hooks(self, given: MicroBatch, rest: tuple[Any, ...]) -> None:
+        """End the job if a batch hook has changed the loss of a micro-batch that is computed already.
+
+        The test computes that micro-batch with and without the hook's changes. Most hooks only count or record, so it
+        runs only for the first change, the second, the fourth and so on.
         """
         changed = {} if self._applied is None else self._applied.changes()
-        for path, (operation, _) in changed.items():
-            if path[:2] == ("", "self") and len(path) == 3 and operation != APPEND:
-                self.training.warn(
-                    f"a hook sets self.{path[2]} between the batches of one optimizer step, which orch computes "
-                    f"together, so training_step() sees the first value: if it reads that attribute, set it there"
-                )
+        if not (paths := [path for path, (operation, _) in changed.items() if operation != APPEND]):
+            return
+        assert self._applied is not None
+        self._hook_changes += 1
+        if self._hook_changes.bit_count() > 1:
+            return
+        first = tuple(index - given.number for index in rest[:1])
+        with self._computing():
+            matters = self.training.changes_loss(given.number, functools.partial(self._compute, first), self._applied)
+        if matters:
+            self.training.session.refuse(
+                f"a hook sets {listed(paths)} between the batches of one optimizer step, which orch computes together, "
+                "so training_step() would see the first value: set it in training_step()"
+            )
 
     def _compute_step(self, given: MicroBatch, rest: tuple[Any, ...]) -> None:
-        parameters = self.training.session.prepared.parameters
-        for parameter in parameters:
-            parameter.grad = None
-        self._in_pass = True
-        try:
+        self.training.session.take_gradients()
+        with self._computing():
             self._outcomes = self.training.compute(given.step, functools.partial(self._compute, rest))
-        finally:
-            self._in_pass = False
+        self._put_gradients_aside()
         if self._has_statistics and not self.run.step_is_skipped:
             device_batches.unpack(
                 self._outcomes[-1].results[STATISTICS], device_batches.running_statistics(self.lightning_module)
             )
-        self._grads = [(parameter, parameter.grad) for parameter in parameters]
-        for parameter in parameters:
-            parameter.grad = None
+
+    @contextlib.contextmanager
+    def _computing(self) -> Iterator[None]:
+        self._in_pass = True
+        try:
+            yield
+        finally:
+            self._in_pass = False
 
     def _compute(
         self, rest: tuple[Any, ...], piece: Piece, pieces: Sequence[Piece]
     ) -> tuple[float | None, dict[str, Any]]:
-        """Run forward and backward for one piece. The hooks around the backward pass run later, for the whole batch."""
+        """Run forward and backward for one piece. `rest` has the index of the step's first batch, if it is wanted."""
+        index = tuple(first + piece.micro_batch for first in rest[:1])
+        return self._pass(self.moved(piece.inputs), index, scale=piece.scale)
+
+    def _pass(self, inputs: Any, rest: tuple[Any, ...], *, scale: float) -> tuple[float | None, dict[str, Any]]:
+        """Run forward and backward on `inputs`. The hooks around the backward pass run later, for the whole batch."""
         module = self.lightning_module
         trainer = self._trainer
-        inputs = self.moved(piece.inputs)
-        rest = tuple(index + piece.micro_batch for index in rest[:1])
         stopped = trainer.should_stop
         with log_replay.recorded(module, inputs) as results:
             output = super().training_step(inputs, *rest)  # type: ignore[misc]
@@ -457,7 +515,7 @@ class OnOrch(MixedIn):
             if loss is not None:
                 self.training.note_loss(loss)
                 loss = loss / trainer.accumulate_grad_batches
-                scaled = loss * piece.scale
+                scaled = loss * scale
                 scaler = getattr(self.precision_plugin, "scaler", None)
                 self.precision_plugin.backward(scaled if scaler is None else scaler.scale(scaled), module, None)
         if self._has_statistics:
@@ -480,6 +538,10 @@ class OnOrch(MixedIn):
         loss = self.precision_plugin.pre_backward(closure_loss, module)
         self._put_gradients_back()
         return self.precision_plugin.post_backward(loss, module)
+
+    def _put_gradients_aside(self) -> None:
+        session = self.training.session
+        self._grads = [*zip(session.prepared.parameters, session.take_gradients(), strict=True)]
 
     def _put_gradients_back(self) -> None:
         for parameter, grad in self._grads:

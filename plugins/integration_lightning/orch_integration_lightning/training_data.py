@@ -2,7 +2,7 @@
 
 The Trainer's loop runs as ever, with the script's own `accumulate_grad_batches` and limits. In place of each batch of
 the loader it gets a :class:`Placeholder`. The first one of an optimizer step makes this worker compute its share of
-the whole step.
+the whole step. If a hook needs the real batches (:mod:`.batch_hooks`), the loop gets those instead.
 """
 
 import functools
@@ -13,9 +13,10 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset
 
 from orch_adapters import StandsIn, Training, as_data_loader, is_from_earlier_release
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_integration_lightning import device_batches
 from orch_integration_lightning.placeholder import REMEDY, MicroBatch, Placeholder
+from orch_runtime.api.trials import Division
 
 ENDLESS = 2**48  # batches
 MOST = 2**31 - 1  # epochs, where the script sets no limit
@@ -28,10 +29,21 @@ class TrainBatches(StandsIn):
         devices: The number of devices that the script asks for, each of which has batches of its own. It is ignored
             with per-worker batches.
         next_epoch: Begins the job's next epoch, and returns False if there is none.
+        why_whole: The reason why the script's hooks need real batches, or "".
+
+    Attributes:
+        newest: The place of the batch that the Trainer has fetched last.
     """
 
     def __init__(
-        self, trainer: Any, training: Training, loader: Any, *, devices: int, next_epoch: Callable[[], bool]
+        self,
+        trainer: Any,
+        training: Training,
+        loader: Any,
+        *,
+        devices: int,
+        next_epoch: Callable[[], bool],
+        why_whole: str,
     ) -> None:
         self._trainer = trainer
         self._training = training
@@ -63,6 +75,9 @@ class TrainBatches(StandsIn):
             size_factor=devices,
             other_loops=functools.partial(_validations, trainer),
         )
+        self.are_real = bool(why_whole)
+        if why_whole:
+            self._keep_whole(why_whole, training.ranks or devices)
         self.batch_size = (getattr(loader, "batch_size", None) or 0) * devices * self.accumulate
         self._length = self.steps.micro_batches
         limit = trainer.limit_train_batches
@@ -77,9 +92,16 @@ class TrainBatches(StandsIn):
                 f"accumulate_grad_batches={self.accumulate}"
             )
         self._open: Generator[Any] | None = None
-        self._newest: MicroBatch | None = None
+        self.newest: MicroBatch | None = None
         self._is_whole = False  # the newest step is its epoch's last one
         self.given = 0  # steps of the present epoch, by the job
+
+    def _keep_whole(self, why: str, devices: int) -> None:
+        if devices > 1:
+            raise NeedsTorchrun(f"{why}, but orch calls it once for all {devices} devices: {REMEDY}", devices)
+        self.steps.decide = lambda micro_batches, shards: Division.NONE
+        if self._training.run.shards > 1:
+            self._training.idle_warning.report(why, remedy=f"to let them share each batch, {REMEDY}")
 
     def _joined_devices(self, devices: int) -> int:
         """Return how many devices' batches must be concatenated, or 1 if each device is emulated as a separate rank."""
@@ -122,12 +144,12 @@ class TrainBatches(StandsIn):
         """The maximum number of optimizer steps in an epoch."""
         return -(-self.micro_batches // self.accumulate)
 
-    def __iter__(self) -> Iterator[Placeholder]:
+    def __iter__(self) -> Iterator[Any]:
         self._trainer.fit_loop._data_fetcher.prefetch_batches = 0  # it would begin a step before the last one is over
-        return self._placeholders()
+        return self._of_epoch()
 
-    def _placeholders(self) -> Iterator[Placeholder]:
-        """Yield the placeholders of one epoch. If this worker receives the state of a later epoch, continue there."""
+    def _of_epoch(self) -> Iterator[Any]:
+        """Yield the batches of one epoch. If this worker receives the state of a later epoch, continue there."""
         self.finish()
         while self._next_epoch():
             self._open = self._training.batches(self.steps)
@@ -139,16 +161,18 @@ class TrainBatches(StandsIn):
                 sizes = [*self._training.sizes[:count], *[0] * (0 if is_last else self.accumulate - count)]
                 for number, size in enumerate(sizes):
                     self._announce(is_last=is_last and number == count - 1)
-                    self._newest = MicroBatch(batch, number, size)
-                    yield Placeholder(self._newest)
-                    self._warn_of_caught_refusal()
+                    self.newest = MicroBatch(batch, number, size)
+                    yield (
+                        self._training.whole_micro_batch(number) if self.are_real and size else Placeholder(self.newest)
+                    )
+                    self._check_for_caught_refusal()
             self._open = None
 
-    def _warn_of_caught_refusal(self) -> None:
-        if self._newest is not None and (user := self._newest.refused_user):
-            self._training.session.warn(
+    def _check_for_caught_refusal(self) -> None:
+        if self.newest is not None and (user := self.newest.refused_user):
+            self._training.session.refuse(
                 f"{user} has tried to use the batch, which has no samples on orch, and the error was caught. So that "
-                f"code has no effect: {REMEDY}"
+                f"code would have no effect: {REMEDY}"
             )
 
     def _announce(self, *, is_last: bool) -> None:
@@ -167,7 +191,7 @@ class TrainBatches(StandsIn):
 
     def finish(self) -> None:
         """End the loop over an epoch's steps. The Trainer does not ask for a batch after the last one."""
-        self._warn_of_caught_refusal()
+        self._check_for_caught_refusal()
         before, self._open = self._open, None
         if before is not None:
             if self._is_whole:

@@ -44,8 +44,8 @@ def test_validation_is_not_split_among_workers_if_a_helper_of_the_step_checks_th
     assert rows == [f"{step} {index}" for step in (16, 32, 48) for index in range(16)]
 
 
-def test_output_that_is_lost_by_splitting_validation_among_workers_causes_a_warning(tmp_path):
+def test_output_that_is_lost_by_splitting_validation_among_workers_is_made_up_by_repeating_steps(tmp_path):
     ended = run_project(tmp_path, SCRIPT, ASKS="worker")
-    assert "only a part of the batches at step 16" in str(ended.summary["warnings"]), ended.output
-    rows = (tmp_path / "out" / "validated.csv").read_text().splitlines()
-    assert rows[-32:] == [f"{step} {index}" for step in (32, 48) for index in range(16)]
+    assert ended.code == 0, ended.output
+    assert "only a part of the batches at step 16" in ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))

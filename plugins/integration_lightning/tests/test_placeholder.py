@@ -1,4 +1,4 @@
-"""A hook that uses its batch is refused, because it gets a placeholder without samples."""
+"""A batch hook has its effect. If orch has not foreseen that it needs real batches, it is refused."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -8,7 +8,7 @@ import torch
 
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning.placeholder import MicroBatch, Placeholder
-from tests.support.projects import run_project
+from tests.support.projects import assert_same_files, run_alone, run_project
 
 SCRIPT = Path(__file__).parent / "scripts" / "uses_batch.py"
 USES = {
@@ -41,15 +41,27 @@ def test_lightning_and_orch_may_inspect_a_placeholder(module):
 
 
 @pytest.mark.live
-def test_a_type_test_in_a_hook_is_refused_with_a_torchrun_command(tmp_path):
-    ended = run_project(tmp_path, SCRIPT, "raises")
-    assert ended.code == 2, ended.output
-    assert "Scale.on_train_batch_start() uses the batch" in ended.output
-    assert "To run the script unchanged: orch torchrun" in ended.output
+@pytest.mark.parametrize(
+    ("form", "kills"), [("scales and weighs", "w0@batch-0-3"), pytest.param("weighs", "", marks=pytest.mark.thorough)]
+)
+def test_batch_hooks_give_the_weights_of_plain_lightning(tmp_path, form, kills):
+    ended = run_project(tmp_path, SCRIPT, form, kills=kills)
+    assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, form))
 
 
 @pytest.mark.live
-def test_a_hook_that_catches_the_refusal_is_named(tmp_path):
-    ended = run_project(tmp_path, SCRIPT, "catches")
-    (warning,) = ended.summary["warnings"]
-    assert warning.startswith("Scale.on_train_batch_start() has tried to use the batch")
+@pytest.mark.parametrize(
+    ("form", "texts"),
+    [
+        ("raises", ["ScaleUnseen.on_train_batch_start() uses the batch", "To run the script unchanged: orch torchrun"]),
+        pytest.param(
+            "catches", ["ScaleUnseen.on_train_batch_start() has tried to use the batch"], marks=pytest.mark.thorough
+        ),
+        ("weighs unseen", ["a hook sets self.factor between the batches of one optimizer step"]),
+    ],
+)
+def test_a_hook_whose_needs_its_source_does_not_show_is_refused(tmp_path, form, texts):
+    ended = run_project(tmp_path, SCRIPT, form)
+    assert ended.code == 2, ended.output
+    assert [text for text in texts if text not in ended.output] == [], ended.output

@@ -13,7 +13,7 @@ import ast
 import functools
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from inspect import CO_GENERATOR
 from itertools import islice
@@ -135,13 +135,19 @@ def _peeks(path: str, code: CodeType, instruction: int) -> bool:
 @functools.cache
 def reaches_backward(loop: Loop) -> bool:
     """Return whether the loop's body, or a function of the script that it names, has a backward pass."""
-    return any(map(_is_backward, _reachable(loop)))
+    return any(map(_is_backward, _reachable(loop.body)))
+
+
+def training_statements(loop: Loop) -> list[ast.stmt]:
+    """Return the statements of the loop's body that reach a backward pass, apart from those under a condition."""
+    unconditional = (line for line in loop.body if not isinstance(line, ast.If))
+    return [line for line in unconditional if any(map(_is_backward, _reachable([line])))]
 
 
 @functools.cache
 def is_over_epochs(loop: Loop) -> bool:
     """Return whether `loop` is an epoch loop: it contains a loop over data that reaches a backward pass."""
-    inner = (node for node in _reachable(loop) if isinstance(node, ast.For))
+    inner = (node for node in _reachable(loop.body) if isinstance(node, ast.For))
     return any(reaches_backward(node) and not _is_over_range(node) for node in inner)
 
 
@@ -169,7 +175,7 @@ def following(path: str, loop: Loop) -> list[ast.stmt]:
 @functools.cache
 def names_in(loop: Loop) -> set[str]:
     """Return the variables and attributes that the loop and the functions that it calls mention."""
-    return {name for node in _reachable(loop) if (name := _name(node))}
+    return {name for node in _reachable(loop.body) if (name := _name(node))}
 
 
 def is_for_main(frame: FrameType | None) -> bool:
@@ -195,10 +201,10 @@ def _main_only(path: str) -> list[range]:
     return guarded
 
 
-def _reachable(loop: Loop) -> Iterator[ast.AST]:
-    """Yield the syntax nodes of the loop's body and, transitively, of the script's functions that it names."""
+def _reachable(statements: Sequence[ast.stmt]) -> Iterator[ast.AST]:
+    """Yield the syntax nodes of `statements` and, transitively, of the script's functions that they name."""
     functions = _functions(len(sys.modules))
-    waiting = [*loop.body]
+    waiting = [*statements]
     seen: set[str] = set()
     while waiting:
         for node in ast.walk(waiting.pop()):

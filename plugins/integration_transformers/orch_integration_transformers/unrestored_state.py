@@ -7,8 +7,20 @@ from typing import Any
 
 import torch
 
-from orch_adapters import Training, count_of, idle_iterators, is_output, listed
-from orch_integration_transformers.training_loop_detection import Loop, Reader, names_in, reaches_backward
+from orch_adapters import READS_ITERATOR, Training, count_of, idle_iterators, is_output, iterators_read_in, listed
+from orch_integration_transformers.training_loop_detection import (
+    Loop,
+    Reader,
+    names_in,
+    reaches_backward,
+    training_statements,
+)
+
+RESTARTED_ITERATOR = (
+    "the loss reads the iterator {names}, which would begin anew in a new or resumed worker. Choose its items by the "
+    "step's number instead. Or create it once before the loops, and call next() on its variable in a loop of the form "
+    "`for batch in loader:`"
+)
 
 
 class UnrestoredState:
@@ -54,10 +66,19 @@ class UnrestoredState:
         """Warn about the iterators, optimizers and loop positions that the newly loaded state does not restore."""
         assert reader.loop is not None
         state = self._training.state
-        if iterators := [path for path in self._iterators if is_within_pass or state.existed(path)]:
+        counted = self._training.iterators.wrapped
+        iterators = [
+            path for path in self._iterators if path[-1] not in counted and (is_within_pass or state.existed(path))
+        ]
+        read_by_loss = self._training.iterators.read_by_loss | iterators_read_in(training_statements(reader.loop))
+        if needed := [path for path in iterators if path[-1] in read_by_loss]:
+            self._training.session.refuse(RESTARTED_ITERATOR.format(names=listed(needed)))
+        if iterators and self._training.trials.evidence.obstacle.startswith(READS_ITERATOR):
+            self._training.session.refuse(RESTARTED_ITERATOR.format(names=listed(iterators)))
+        if iterators:
             warn(
                 f"the iterator {listed(iterators)} begins anew in a new or resumed worker, so what the script computes "
-                f"from it may differ: orch restores only the position of the loader that it trains on"
+                f"from it may differ: orch restores only the iterators that the loss reads"
             )
         if self._optimizers:
             warn(f"{listed(self._optimizers)} begins anew in a new or resumed worker: give it to accelerator.prepare()")

@@ -27,23 +27,23 @@ def test_collectives_over_values_from_the_forward_pass_give_the_same_results_as_
     torch.testing.assert_close(torch.load(tmp_path / "orch" / "result.pt"), torch.load(tmp_path / "result.pt"))
 
 
-def test_a_collective_that_would_always_make_the_gradient_wrong_is_refused_before_the_first_update(tmp_path):
-    ended = on_orch(tmp_path, "always wrong")
+@pytest.mark.parametrize(
+    ("form", "problem"),
+    [
+        ("always wrong", "the gradient depends on its result"),
+        pytest.param("wrong if ranks differ", "the gradient depends on its result", marks=pytest.mark.thorough),
+        pytest.param("logged", "so early_total would differ", marks=pytest.mark.thorough),
+    ],
+)
+def test_a_collective_that_would_make_a_result_wrong_is_refused_before_the_first_update(tmp_path, form, problem):
+    ended = on_orch(tmp_path, form)
     assert (ended.code, ended.summary["failure"]["step"]) == (2, 0), ended.output
+    assert problem in ended.summary["failure"]["message"]
     assert "orch torchrun --nproc-per-node 2" in ended.summary["failure"]["message"]
 
 
-@pytest.mark.parametrize(
-    ("form", "phrases"),
-    [
-        (
-            "doubtful",
-            ["is_initialized()", "so the gradient differs", "returns its argument", "gather_object()", "broadcast()"],
-        ),
-        pytest.param("logged", ["so early_total differs"], marks=pytest.mark.thorough),
-    ],
-)
-def test_a_collective_whose_result_may_be_wrong_causes_a_warning_in_the_job_summary(tmp_path, form, phrases):
-    ended = on_orch(tmp_path, form)
+def test_a_collective_whose_effect_is_unknown_causes_a_warning_in_the_job_summary(tmp_path):
+    ended = on_orch(tmp_path, "doubtful")
     assert ended.code == 0, ended.output
+    phrases = ["is_initialized()", "returns its argument", "gather_object()", "broadcast()"]
     assert [phrase for phrase in phrases if phrase not in str(ended.summary["warnings"])] == [], ended.output

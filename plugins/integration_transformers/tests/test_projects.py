@@ -4,7 +4,6 @@ import json
 from pathlib import Path
 
 import pytest
-import torch
 
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
@@ -66,13 +65,12 @@ def test_saves_guarded_by_custom_main_process_checks_survive_kills_of_the_main_w
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))
 
 
-def test_a_missed_save_guarded_by_an_is_main_argument_is_reported_instead_of_replayed(tmp_path):
-    ended = run_project(tmp_path, LOOP.with_stem("own_main_tests"), kills="w0@step-2", REPORTS="1")
-    (warning,) = ended.summary["warnings"]
-    assert "own_main_tests.py:21 (only its caller knows is_main)" in warning
-    assert "(more than 64 statements were due between two steps)" in warning
-    assert (tmp_path / "out/epoch0.pt").exists()
-    assert sorted(path.name for path in tmp_path.glob("out/report*")) == ["report1.pt", "report2.pt"]
+def test_a_missed_save_guarded_by_an_is_main_argument_is_made_up_by_repeating_steps(tmp_path):
+    ended = run_project(tmp_path, script := LOOP.with_stem("own_main_tests"), kills="w0@step-2", REPORTS="1")
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert "own_main_tests.py:21 (only its caller knows is_main)" in ended.output
+    assert "(more than 64 statements were due between two steps)" in ended.output
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", script, REPORTS="1"))
 
 
 @pytest.mark.proves("failed set-ups")
@@ -120,15 +118,14 @@ def test_variables_changed_only_on_the_main_worker_survive_two_replacements_of_i
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", script))
 
 
-def test_a_best_score_is_dropped_with_a_warning_if_its_weights_are_too_large_to_hand_over(tmp_path):
+def test_best_weights_that_are_too_large_to_hand_over_are_recovered_by_repeating_steps(tmp_path):
     ended = run_project(tmp_path, script := LOOP.with_stem("best_on_main"), kills="w0@step-3", PADDING="100000")
-    assert torch.load(tmp_path / "out/best.pt")[:2] == [2, [4, 3, 2]]
-    (warning,) = ended.summary["warnings"]
-    assert "lacks the changes to best.score, best.weights, scores" in warning
-    weights = torch.load(tmp_path / "out/best.pt")[2]
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output[-5000:]
+    assert "only the last main worker had the values of best.score, best.weights, scores" in ended.output
+    assert_same_files(tmp_path, plain := run_alone(tmp_path / "plain", script, PADDING="100000"))
     resumed = run_project(tmp_path, script, options="--resume", PADDING="100000")
-    assert (resumed.code, resumed.summary["resumed_at"], resumed.summary["warnings"]) == (0, 8, [warning])
-    torch.testing.assert_close(torch.load(tmp_path / "out/best.pt")[2], weights)  # only w0 had these tensors
+    assert (resumed.code, resumed.summary["resumed_at"]) == (0, 8)
+    assert_same_files(tmp_path, plain)  # only w0 had these tensors
 
 
 @pytest.mark.always

@@ -63,6 +63,8 @@ LOOPS = {
     "second stream": (False, "the loss reads the iterator replay._batches"),
     "operand before the step": (False, "reads y before the call"),
     "operand after the step": (True, None),
+    "skips": (False, "skips a batch because of its samples"),
+    "zero at first": (True, None),
 }
 
 
@@ -76,13 +78,21 @@ def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, names)
 def test_batch_splitting_trials_consume_no_samples_from_a_trainers_second_data_stream(tmp_path):
     (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["second stream"], ENVIRONMENT).values()
     assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
-    assert "the loss reads the iterator trainer._batches, whose position orch cannot share" in found.messages[-1]
+    assert "the loss reads the iterator trainer._batches" in found.messages[-1]
 
 
 def test_batches_of_an_accelerate_loop_are_not_split_if_replaying_its_body_would_change_the_result(tmp_path):
-    names = ["second stream", "operand before the step", "operand after the step"]
+    names = ["second stream", "operand before the step", "operand after the step", "skips"]
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, names, ENVIRONMENT)
     scenarios.check(found, {name: LOOPS[name] for name in names}, BATCH)
+
+
+def test_what_only_a_late_step_shows_is_computed_again_or_ends_the_job(tmp_path):
+    found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, ["zero at first", "after a warm-up"], ENVIRONMENT)
+    error = found.pop("after a warm-up").error
+    assert "of step 22 differs when the batch is divided" in error
+    assert "The trial of step 20 has passed, so steps 21 to 22 may be wrong" in error
+    scenarios.check(found, {"zero at first": LOOPS["zero at first"]}, BATCH)
 
 
 @pytest.mark.thorough
@@ -102,11 +112,7 @@ def test_a_trainer_splits_batches_with_random_ops_reuses_passes_in_trials_and_re
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
     cycle, folds = found.pop("cycle"), found.pop("folds")
-    changed = found.pop("after a warm-up")
-    assert changed.messages[0].startswith("step 22 shows that"), changed.messages
-    assert not changed.is_split(BATCH)
-    (doubt,) = found.pop("zero at first").messages
-    assert doubt.startswith("hits was computed on parts of a batch")
+    del found["after a warm-up"]
     scenarios.check(found, LOOPS, BATCH)
     assert "itertools.cycle() repeats the batches of the first epoch" in cycle.error
     assert "cannot find its place in the loop over (0.1, 0.2)" in folds.error

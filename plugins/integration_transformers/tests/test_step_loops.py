@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_testing.live import LiveJob
-from tests.support.frameworks import on_orch, reference
+from tests.support.frameworks import DEATHS, on_orch, reference
 from tests.support.scenarios import HANG_S
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
@@ -31,8 +31,9 @@ def alone(folder, *args, stop_at=0, code=0):
 
 
 def warnings_besides_idle_workers(ended):
-    """Return a job's warnings, except for the one that every loop with `next()` or `zip()` gets."""
+    """Return a job's warnings, except for those that every loop with `next()` or `zip()` gets."""
     expected = ("the data loader is not read by a `for` loop", "the samples of the data loader come through zip()")
+    expected += ("next(extras)", "the loss reads the iterator extras")
     return [text for text in ended.summary["warnings"] if not any(reason in text for reason in expected)]
 
 
@@ -41,7 +42,7 @@ def without_rows(numbers):
 
 
 # Epochs that are left early cannot be resumed in the middle.
-@pytest.mark.parametrize("kind", kinds("generator", "restarts", "epochs", but="limited_epochs"))
+@pytest.mark.parametrize("kind", [*kinds("generator", "restarts", "epochs", but="limited_epochs"), "further_samples"])
 def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
     expected = reference(tmp_path / "plain", SCRIPT, kind, "15")
     assert alone(tmp_path, kind, "15", stop_at=7).summary["steps"] == 7
@@ -92,17 +93,17 @@ def test_a_loop_in_an_installed_package_trains_correctly_even_if_every_worker_sa
     assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "every_worker_saves", "6"), abs=1e-5)
 
 
-@pytest.mark.parametrize(
-    ("kind", "stop_at", "expected"),
-    [
-        ("second_iterator", 7, ["the iterator factors begins anew"]),
-        ("first_lines", 10, ["runs `record(epoch)` with the variables of the first"]),
-    ],
-)
-def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path, kind, stop_at, expected):
-    assert warnings_besides_idle_workers(alone(tmp_path, kind, stop_at=stop_at)) == []
-    warnings = warnings_besides_idle_workers(alone(tmp_path, kind))
-    assert [text in warning for text, warning in zip(expected, warnings, strict=True)] == [True] * len(expected)
+def test_a_resume_is_refused_if_the_loss_reads_an_iterator_whose_position_is_lost(tmp_path):
+    alone(tmp_path, "second_iterator", stop_at=7)
+    ended = alone(tmp_path, "second_iterator", code=2)
+    assert "the loss reads the iterator factors, which would begin anew" in ended.summary["failure"]["message"]
+    assert ended.summary["failure"]["step"] == 7
+
+
+def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path):
+    assert warnings_besides_idle_workers(alone(tmp_path, "first_lines", stop_at=10)) == []
+    (warning,) = warnings_besides_idle_workers(alone(tmp_path, "first_lines"))
+    assert "runs `record(epoch)` with the variables of the first" in warning
 
 
 @pytest.mark.always
@@ -112,8 +113,14 @@ def test_a_resume_at_an_epoch_boundary_does_not_overwrite_the_save_of_an_earlier
     assert ((tmp_path / "first-phase").read_text(), "first-phase" in warning) == ("3", True)
 
 
-def test_a_new_main_worker_warns_if_it_changes_a_variable_again_after_a_while_loop(tmp_path):
-    _, ended = on_orch(tmp_path, SCRIPT, "mean_after_loop", "6", deaths="0@0", options=["--min-workers", "2"])
+def test_a_job_fails_if_its_end_has_run_twice_and_has_appended_different_rows(tmp_path):
+    options = ["--coordinators", "1", "--min-workers", "2"]
+    with LiveJob(
+        tmp_path, SCRIPT, "mean_after_loop", "6", workers=2, shards=None, options=options, env={DEATHS: "0@0"}
+    ) as job:
+        ended = job.finish(HANG_S)
+    assert (ended.code, ended.summary["steps"]) == (1, 6), ended.output
+    assert "rows.jsonl has the lines of both runs" in ended.summary["failure"]["message"]
     assert "has changed total after the loop" in warnings_besides_idle_workers(ended)[0]
 
 

@@ -3,9 +3,8 @@
 During training, such a collective sees the value of only one rank. The test computes one rank's batch again with
 made-up values for the other ranks, and compares the gradients.
 
-First, the made-up values equal this rank's value. If that changes the gradient, training is wrong for any data, and
-orch refuses the job. Then the values are smaller or larger. If only that changes the gradient, the error depends on how
-much the ranks differ, and orch warns.
+The made-up values first equal this rank's value, and are then smaller or larger. If any of them changes the gradient or
+a value that the script keeps, orch refuses the job.
 """
 
 import math
@@ -19,7 +18,6 @@ from orch_runtime.api.trials import Outcome, TrialRun, is_close, magnitude
 from orch_runtime.api.variables import shown
 
 NAMED = 3  # the most calls or values that a message lists
-REFUSED_UNTIL_STEP = 2  # a later refusal would end a job that has made real progress
 NOISE_FACTOR = 4  # a difference counts if it is this many times that of two equal runs
 
 
@@ -47,30 +45,25 @@ class InfluenceTest:
         self._merge = merge
 
     def run(self, ranks: int, *, is_possible: bool) -> None:
-        """Test whether the script's collectives affect its results. Warn if they do, or if the test cannot run.
-
-        The worst finding is a gradient that would be wrong even if all ranks had the same data. In the first steps of a
-        job this raises NeedsTorchrun. Later it only causes a warning.
-        """
+        """Test whether the script's collectives affect its results, and raise NeedsTorchrun if they do."""
         problem = f"{_listed(self._calls)} gets the value of only one of {ranks} ranks before the backward pass"
         runs = self._compute_all() if is_possible else None
         if runs is None:
             self._session.warn(f"{problem}. If the weights depend on its result, use `orch torchrun`")
             return
         alone, repeated, equal, *different = runs
-        is_always_wrong = _has_other_gradient(equal, alone, repeated)
-        if is_always_wrong and self._session.steps_applied <= REFUSED_UNTIL_STEP:
+        if any(_has_other_gradient(run, alone, repeated) for run in (equal, *different)):
             raise NeedsTorchrun(
                 f"{problem}, and the gradient depends on its result. In a loop of your own, make that call after the "
                 f"backward pass, and scale the gradients then",
                 ranks,
             )
-        if is_always_wrong or any(_has_other_gradient(run, alone, repeated) for run in different):
-            self._session.warn(
-                f"{problem}, so the gradient differs from that of {ranks} processes: use `orch torchrun`"
+        if wrong := self._wrong_values(*runs):
+            raise NeedsTorchrun(
+                f"{problem}, so {_listed(wrong)} would differ from its value under torchrun. In a loop of your own, "
+                f"make that call after the backward pass",
+                ranks,
             )
-        elif wrong := self._wrong_values(*runs):
-            self._session.warn(f"{problem}, so {_listed(wrong)} differs from its value under `orch torchrun`")
 
     def _compute_all(self) -> list[TrialRun] | None:
         """Compute one batch five times to see how collectives affect it. Return the results, or None if a run fails.

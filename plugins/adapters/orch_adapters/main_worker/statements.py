@@ -5,7 +5,7 @@ main worker runs the statement with these recorded values.
 
 This has two conditions. The weights must not have changed since the check, because the replacement gets only the
 weights for the next step. And the interrupted attempt must not have changed files that the statement reads. If a
-condition is not met, orch warns about the statement. At the end of training, the job fails instead.
+condition is not met, the job returns to a checkpoint from before the statement. At the end of training, it fails.
 """
 
 import ast
@@ -29,6 +29,7 @@ from orch_adapters.main_worker.prepared_settings import PreparedSettings
 from orch_adapters.main_worker.variables import MainVariables
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import GlobalStep
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.script_source import Site, find_sites, lines_of, names_in, own_files
 from orch_runtime.api.training import (
@@ -332,7 +333,7 @@ class MainStatements:
     def _enter(self, duty: Duty) -> None:
         if self._running is None:
             self._running = duty
-            self._variables.take_over(self._warn_of_variables)
+            self._variables.take_over(self._recover_variables)
             self._variables.enter_statement()
             self._session.outputs.begin_block(_block_name(duty))
 
@@ -464,10 +465,10 @@ class MainStatements:
     def catch_up(self, say: Callable[[str], None], *, is_end: bool) -> None:
         """Run the statements, such as saves, that the previous main worker (rank 0) did not complete before it died.
 
-        The function `say` is called with a message about each replayed statement. A statement that cannot be replayed
-        causes a warning.
+        The function `say` is called with a message about each replayed statement. If a statement cannot be replayed,
+        or variables are lost, the job returns to a checkpoint.
         """
-        self._variables.take_over(self._warn_of_variables)
+        self._variables.take_over(self._recover_variables)
         if self._received is None or not self._session.is_main:
             return
         received = self._received
@@ -477,14 +478,11 @@ class MainStatements:
             return
         for site, (first, last) in received["skipped"].items():
             if last > self._journal.passed:
-                self._warn(
-                    f"{site} had no main worker after steps {first} to {last}: what it saves or logs there is missing"
+                self._repeat_from(
+                    max(first, self._journal.passed), f"{site} had no main worker after steps {first} to {last}"
                 )
-        if self._journal.passed >= 0 and (files := self._session.outputs.main_only_files(unwatched=True)):
-            self._session.warn(
-                f"the last main worker ended after step {self._journal.passed}, and orch cannot repeat the code that "
-                f"writes {files}: they may be incomplete up to step {step}"
-            )
+        if self._journal.passed >= 0 and self._session.outputs.main_only_files(unwatched=True):
+            self._repeat_from(self._journal.passed, "orch cannot see where the main worker writes its files")
         traced = {site for site in self.sites if site.is_traced and self._lines.can_report(site.file, site.lines)}
         unwatched = [site for site in self.sites if not (site.is_watched or site in traced or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
@@ -505,23 +503,30 @@ class MainStatements:
             else:
                 self._complete(duty)
                 say(f"{due['site']} has run now: the last main worker had not completed it after step {step}")
-        if lost:
-            listed = ", ".join(f"{site} ({why})" for site, why in lost.items())
-            self._warn(
-                f"the last main worker ended after step {step}; saves or logs may be missing or incomplete: {listed}"
-            )
+        described = {site: f"{site} ({why})" for site, why in lost.items()}
         if certain and is_end:
-            self._session.at_script_end.append(functools.partial(_fail, certain))
+            self._session.at_script_end.append(functools.partial(_fail, [described[site] for site in certain]))
+        elif lost:
+            self._repeat_from(step, f"the last main worker has not completed {', '.join(described.values())}")
 
-    def _warn(self, text: str) -> None:
+    def _repeat_from(self, step: int, problem: str) -> None:
+        """Run the main worker's code after `step` steps again, unless the user has chosen to train without it."""
         files = self._session.outputs.main_only_files(unwatched=False)
-        self._session.warn(text + (f". The main worker writes {files}" if files else ""))
+        if not self._session.spec.main_timeout_s:
+            self._session.warn(f"{problem}, so what it saves or logs may be missing" + (f": {files}" if files else ""))
+            return
+        print(f"orch: {problem}", file=sys.stderr, flush=True)
+        self._session.repeat_main_code(GlobalStep(step), files)
 
-    def _warn_of_variables(self, names: str) -> None:
-        self._warn(
-            f"the new main worker lacks the changes to {names} up to step {self._session.steps_applied}, because only "
-            f"the main process made them: compute such values on every process, and only write files on the main one"
+    def _recover_variables(self, names: str) -> None:
+        """Return to a checkpoint that the last main worker has written, because only it had the variables `names`."""
+        print(
+            f"orch: only the last main worker had the values of {names}. To save the repeated steps, compute such "
+            f"values on every process, and only write files on the main one",
+            file=sys.stderr,
+            flush=True,
         )
+        self._session.repeat_main_code(GlobalStep(max(0, self._journal.passed)), names, is_after_code=True)
 
     def _repeat(self, due: Mapping[str, Any]) -> str:
         """Run a statement that the previous main worker did not complete, with the variable values of that moment.

@@ -1,7 +1,7 @@
 """Transfer of script variables that only the main worker (rank 0) has changed to the worker that replaces it.
 
-An example is the best validation score. The replacement gets either all such variables, or none and a warning. A best
-score without the matching weights would be worse than neither.
+An example is the best validation score. The replacement gets all such variables, or else the job returns to a
+checkpoint that has them. A best score without the matching weights would be wrong.
 
 Every worker records the step in which each variable last changed. The main worker writes these steps to a file. Its
 replacement compares them with the steps that it receives from another worker. A later step in the file means that only
@@ -157,11 +157,11 @@ class MainVariables:
     def has_arrived(self) -> bool:
         return self._is_from_main is not None
 
-    def take_over(self, warn: Callable[[str], None]) -> None:
+    def take_over(self, recover: Callable[[str], None]) -> None:
         """Restore the script variables that only rank 0 had changed, if this worker has just taken over as rank 0.
 
-        The values come from a file that its predecessor has written. `warn` is called with the names of any variables
-        that cannot be restored.
+        The values come from a file that its predecessor has written. `recover` is called with the names of any
+        variables that cannot be restored.
         """
         is_from_main, self._is_from_main = self._is_from_main, None
         if is_from_main is None or not self._session.is_main:
@@ -195,7 +195,7 @@ class MainVariables:
         else:
             journal.store_variables(None, [], [])
         if lost := sorted({name.partition(" in ")[0] for name in (*lacking, *stored.common)}):
-            warn(", ".join(lost[:NAMED]) + (f" and {len(lost) - NAMED} more" if len(lost) > NAMED else ""))
+            recover(", ".join(lost[:NAMED]) + (f" and {len(lost) - NAMED} more" if len(lost) > NAMED else ""))
 
     # ---------------------------------------------------------------- comparisons
 

@@ -30,8 +30,10 @@ for _ in range(2):
         loss = errors.sum()
         if FORM == "always wrong":
             loss = loss * accelerator.num_processes / early_total
-        elif FORM == "doubtful" and not is_initialized():
+        elif FORM == "wrong if ranks differ":
             loss = loss / early_mean
+        elif FORM == "doubtful" and not is_initialized():
+            loss = loss / 2
         accelerator.backward(loss)
         per_rank = accelerator.reduce(tokens, "mean")
         for parameter in model.parameters():

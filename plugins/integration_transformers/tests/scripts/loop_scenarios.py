@@ -285,6 +285,19 @@ def after_warm_up():
     return []
 
 
+def skips():
+    accelerator, model, optimizer, data, _ = begin()
+    for _epoch in range(3):
+        for x, y in data:
+            rare = (y == 2).sum()
+            if rare < 1:
+                continue
+            accelerator.backward(F.cross_entropy(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+    return weights(model)
+
+
 class Replay:
     def __init__(self):
         self._batches = itertools.cycle(DataLoader(points(45, 3), BATCH))
@@ -335,6 +348,7 @@ SCENARIOS = {
     "operand before the step": lambda: operand(is_first=True),
     "operand after the step": lambda: operand(is_first=False),
     "after a warm-up": after_warm_up,
+    "skips": skips,
     "totals": totals,
     "meter": meter,
     "contrastive": contrastive,

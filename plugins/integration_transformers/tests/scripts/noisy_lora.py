@@ -14,7 +14,7 @@ from orch_runtime.worker.trials.evidence import Division, Evidence
 from orch_testing import fake_device
 
 
-def wants_trial(evidence, step):
+def wants_trial(evidence, step, *_):
     print(f"after {evidence.trials} trials: divided={evidence.division(1, 2) is Division.SPLIT}", flush=True)
     return step < steps - 1
 

@@ -218,6 +218,18 @@ def while_epochs():
         evaluate(epoch)
 
 
+def cycled(batches):
+    while True:
+        yield from batches
+
+
+def further_samples():
+    extras = cycled(rows.split(7))
+    for epoch in range(STEPS // 5):
+        for batch in loader:
+            compute(torch.cat([batch, next(extras)]), epoch)
+
+
 def short_epochs():
     batches = for_ever()
     for epoch in range(3):

@@ -28,7 +28,7 @@ from orch_runtime.worker.internals.frame_variables import callers as calling_fra
 from orch_runtime.worker.internals.frame_variables import readers, shift_readers
 from orch_runtime.worker.internals.frame_variables import seen as named_variables
 from orch_runtime.worker.internals.frame_variables import variables as local_variables
-from orch_runtime.worker.internals.loop_body import Body, Done
+from orch_runtime.worker.internals.loop_body import Body, Done, frames_to_loop
 from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
 from orch_runtime.worker.internals.split_by_rank import splits_made
 from orch_runtime.worker.internals.torch_private import is_in_compiler

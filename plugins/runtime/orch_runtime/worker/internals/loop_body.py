@@ -119,7 +119,7 @@ class Body:
 
         A variable is temporary if no iteration reads the value that the previous iteration has left in it.
         """
-        return _stored(self._first_part) - _loop_carried(self.loop)
+        return _stored(self.first_part) - _loop_carried(self.loop)
 
     @cached_property
     def counters(self) -> set[str]:
@@ -130,7 +130,7 @@ class Body:
     @cached_property
     def names(self) -> set[str]:
         """The variables that the loop body mentions up to `backward()`."""
-        return _mentioned(self._first_part)
+        return _mentioned(self.first_part)
 
     @cached_property
     def names_before_use(self) -> set[str]:
@@ -177,14 +177,14 @@ class Body:
         return later
 
     @cached_property
-    def _first_part(self) -> list[ast.stmt]:
+    def first_part(self) -> list[ast.stmt]:
         """The statements of the loop body up to and including its `backward` call, or all if it has no such call."""
         return [*self.loop.body] if self.is_one_pass else _until_backward(self.loop.body)
 
     @cached_property
     def _changed_inside(self) -> set[str]:
         """The variables that the loop body mutates in place up to its `backward` call, as in `seen.append(x)`."""
-        return _changed_inside(self._first_part)
+        return _changed_inside(self.first_part)
 
     @cached_property
     def _loop_carried(self) -> set[str]:

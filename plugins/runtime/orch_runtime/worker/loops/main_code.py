@@ -165,16 +165,23 @@ class MainCode:
         point = reached.point
         # A checkpoint of the same step may follow the code after a loop over batches.
         latest = point.step - (point.place == Place.AFTER_BATCHES)
-        files = self._outputs.main_only_files(unwatched=False)
+        self._go_back(reached, point.step, self._outputs.main_only_files(unwatched=False), latest)
+        progress.freeze(reached)
+
+    def repeat(self, step: int, subjects: str, *, latest: int) -> None:
+        """Return to a checkpoint up to the step `latest`, because an adapter cannot make up for code after `step`."""
+        progress = self._outputs.main_progress
+        self._go_back(Reached() if progress is None else progress.earlier, step, subjects, latest)
+
+    def _go_back(self, reached: Reached, step: int, subjects: str, latest: int) -> None:
         trained_s = None if reached.began_at is None else reached.at - reached.began_at
-        work = MissedWork(GlobalStep(point.step), latest, files, reached.obstacle_step, reached.obstacle, trained_s)
+        work = MissedWork(GlobalStep(step), latest, subjects, reached.obstacle_step, reached.obstacle, trained_s)
         self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint", paused=True)
         self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
         self._bridge.clear_activity()
         if self._bridge.news.is_stopped and not self._bridge.fails_at_end:
-            text = f"the main worker's code after step {point.step} is incomplete; a resume runs it again"
+            text = f"the main worker's code after step {step} is incomplete; a resume runs it again"
             print(f"orch: {text}", file=sys.stderr, flush=True)
-        progress.freeze(reached)
 
     def _incomplete_from(self, progress: MainProgress) -> Reached | None:
         """Return the last record of the main worker that has left due code incomplete, or None if there is none."""

@@ -31,13 +31,13 @@ from orch_runtime.worker.loops import pass_weights
 from orch_runtime.worker.loops.current_pass import PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_site import SHAPE, LoopSite, Observation, dtypes_of, is_shape, unsent_names
-from orch_runtime.worker.loops.loop_trials import FAILURES_TO_STOP, Experiment, LoopTrials, Untestable
+from orch_runtime.worker.loops.loop_trials import Experiment, LoopTrials, Untestable
 from orch_runtime.worker.loops.shard_message import ShardMessage
 from orch_runtime.worker.loops.shard_outcomes import OUTCOME_BYTES, Merger, named_values, starts_of
 from orch_runtime.worker.loops.unprepared_weights import UnpreparedWeights
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.trials import value_merger
-from orch_runtime.worker.trials.evidence import MAX_ATTEMPTS
+from orch_runtime.worker.trials.evidence import FURTHER_TRIALS, MAX_ATTEMPTS, doubtful_steps
 from orch_runtime.worker.trials.findings import WEIGHED, Findings, LoopEvidence
 from orch_runtime.worker.trials.merge_rules import SAMPLES, SUM
 from orch_runtime.worker.trials.outcomes import Outcome
@@ -45,18 +45,16 @@ from orch_runtime.worker.variables.later_values import Place
 from orch_runtime.worker.variables.pass_variables import PassVariables
 
 TRIAL_SAMPLES = 32  # the most in the trial of a step
-FURTHER_TRIALS = 20  # of single shards, in each loop
-LAST_STREAM_TRIAL = 100  # finding a late position in another worker's lane can take long
 
 PER_SHARD = "write run.epochs(..., loss_per_shard=True) for a loss per shard, as under DistributedDataParallel"
 NO_WEIGHTS = (
-    "the loss in the loop at {where} differs when its batch is divided among the workers{since}, as with a contrastive "
+    "the loss in the loop at {where} differs when its batch is divided among the workers, as with a contrastive "
     f"loss, mixup, or padding that changes the output: use {{undivided}} for the loss of the whole batch, or "
     f"{PER_SHARD}"
 )
 WRONG_WEIGHTS = (
     "with the weights that the loop at {where} gives to run.weigh(), the shards do not add up to the gradient of the "
-    f"whole batch{{since}}: remove that call, because orch finds the weights itself, or {PER_SHARD}"
+    f"whole batch: remove that call, because orch finds the weights itself, or {PER_SHARD}"
 )
 EARLIER_RULE = (
     "the loss in the loop at {where} is a sum, or a mean over something else than samples. The release that wrote the "
@@ -166,13 +164,15 @@ class WholeBatch:
         """Return whether this worker must run a trial before it computes a shard of the present step."""
         steps = self._steps
         known = self.findings[site.name]
-        if known.run == self._run and (known.is_per_shard or not known.wants_trial(steps.global_step)):
+        planned = None if steps.history.training is None else steps.history.training.steps
+        is_scheduled = known.wants_trial(steps.global_step, self._parts, planned) and not known.is_per_shard
+        if known.run == self._run and not is_scheduled:
             return False
         if self._parts == 1 or loader.adds_passes or self.is_per_shard or steps.cursor.size < 2:
             return False
         if self._tried is not None and self._tried[0] == steps.next_step:
             return False
-        return not (known.trials and loader.keeps_position and (loader.is_far or steps.global_step > LAST_STREAM_TRIAL))
+        return not known.trials or loader.can_repeat_batch
 
     def run_trial(self, site: LoopSite, loader: Loader, start: int) -> None:
         """Test the batch at the sample offset `start`. Raises LoopError if its shards cannot give its gradient."""
@@ -190,7 +190,9 @@ class WholeBatch:
         is_from_earlier_release = steps.global_step and not self.findings.has_trained
         if is_from_earlier_release and not {SAMPLES, WEIGHED} & {*found.split}:
             raise self._guard.wrong(EARLIER_RULE.format(where=site.where))
-        self._tried = steps.next_step, replace(found, run=self._run)
+        has_passed = found.trials > known.trials
+        passed_at = steps.global_step if has_passed else found.passed_at
+        self._tried = steps.next_step, replace(found, run=self._run, passed_at=passed_at)
 
     def _test(self, site: LoopSite, loader: Loader, task: ShardSamples, known: LoopEvidence) -> LoopEvidence:
         """Return `known` with the findings on the first samples of the batch `task`.
@@ -226,11 +228,10 @@ class WholeBatch:
         return replace(inconclusive, is_per_shard=True)
 
     def _refusal(self, site: LoopSite, known: LoopEvidence, found: LoopEvidence) -> str:
-        first = self._steps.global_step - FAILURES_TO_STOP + 1
-        since = f" (in step {first} and perhaps before, but not in the first steps)" if known.trials else ""
         undivided = "--shards 1" if self._mesh.slices == 1 else "--shards 1 without --procs-per-worker"
         message = WRONG_WEIGHTS if found.is_weighed else NO_WEIGHTS
-        return message.format(where=site.where, since=since, undivided=undivided)
+        text = message.format(where=site.where, undivided=undivided)
+        return f"{text}. {doubtful_steps(known.passed_at, self._steps.global_step - 1)}" if known.trials else text
 
     # ---------------------------------------------------------------- a pass
 

@@ -9,7 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypedDict
+from typing import NoReturn, TypedDict
 
 import torch
 from torch import Tensor
@@ -52,7 +52,6 @@ class AdapterSession:
         spec: The job's settings.
         folder: The job's folder on this host, or None under plain Python.
         started_at: The Unix time at which the job started.
-        generation: The value of `ClusterState.generation` when this worker was started.
         is_main: Whether this process is the main worker.
         prepared: The objects that were given to ``run.prepare`` and ``run.keep``.
         decisions: The values that are chosen once before training, and then used by all workers.
@@ -69,7 +68,6 @@ class AdapterSession:
         self.folder = setting.folder
         self.is_main = session.is_main
         self.started_at = setting.started_at
-        self.generation = setting.generation
         self.prepared = session.prepared
         self.decisions = session.decisions
         self.at_script_end = session.at_script_end
@@ -244,6 +242,21 @@ class AdapterSession:
         return self._batch_loop.in_inner
 
     @property
+    def generation(self) -> int:
+        """The number of the job's latest rollback after which the repeated steps may give other results, or 0."""
+        return self._session.changed_generation
+
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the current pass is a joiner's test, whose results are discarded."""
+        return self._steps.work.task is not None and self._steps.work.task.rehearsal
+
+    @property
+    def planned_steps(self) -> int | None:
+        """The number of steps after which training will end, or None if that cannot be predicted."""
+        return None if (training := self._steps.history.training) is None else training.steps
+
+    @property
     def batch_start(self) -> int:
         """The number of samples that precede the current batch in the loop over the data loader."""
         return self._position.start
@@ -311,11 +324,23 @@ class AdapterSession:
     # ---------------------------------------------------------------- reports
 
     def warn(self, text: str) -> None:
-        """Print the warning `text`, and add it to the job's final summary.
-
-        Use this when a file or value may differ from what the script would produce without orch.
-        """
+        """Print the notice `text`, and add it to the job's final summary. The result must be right in spite of it."""
         result_warnings.warn(text)
+
+    def refuse(self, text: str) -> NoReturn:
+        """End the job with the error `text`, which names a cause and a remedy, even if the script catches it."""
+        raise self._session.loops.wrong(text)
+
+    def repeat_main_code(self, step: GlobalStep, subjects: str, *, is_after_code: bool = False) -> None:
+        """Let the job return to a checkpoint, because the main worker's code after `step` steps is incomplete.
+
+        This process then ends. If the job cannot go back, the call returns, and the job fails at its end.
+
+        Args:
+            subjects: The files or variables that this code writes, as text for a message.
+            is_after_code: Whether a checkpoint of `step` itself will do, because only the code's results were lost.
+        """
+        self._session.loops.context.main_code.repeat(step, subjects, latest=step if is_after_code else step - 1)
 
     def note_trial(self) -> None:
         """Keep the present step out of the advice on speed, because a trial computes some of its samples again."""

@@ -13,10 +13,19 @@ from orch_runtime.protocol.sharding.sample_order import cut
 from orch_runtime.worker.trials.merge_rules import COUNTS
 
 FIRST_TRIALS = 3  # conclusive trials before a batch is divided. One is not enough: totals begin at zero
+FIRST_GAP = 10  # steps before the next trial. The gaps then double, up to `GAP_PER_SHARD` steps for each shard
+GAP_PER_SHARD = 640  # one worker computes a trial's samples a few times, so this keeps trials under 1 % of a job
+BEFORE_END = 4  # steps, so that a difference in the last trial can still be confirmed
+FURTHER_TRIALS = 20  # of values that the scheduled trials have not settled, in each loop
 MAX_ATTEMPTS = 30  # trials without a usable gradient, after which the batch stays whole
 MAX_OVERFLOWS = 1024  # trials that do not count: a GradScaler may need 16 optimizer steps of 64 micro-batches
 MAX_GRAPHS = 16  # distinct loss graphs that trigger a trial. A model that skips layers at random has many
 GRAPH_NODES = 64  # of the autograd graph, nearest to the loss, that identify it
+
+LOSS_OBSTACLE = (
+    "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
+    "mean over tokens)"
+)
 
 
 class Division(Enum):
@@ -67,6 +76,8 @@ class Evidence:
         is_random: Whether a trial has seen the script draw random numbers.
         overflows: The trials whose loss was finite but whose gradient was not, as is normal while a GradScaler
             searches for its scale.
+        further_trials: The number of steps that have had a trial because of a value without a rule.
+        passed_at: The step of the latest trial that has confirmed the way in which batches are divided.
     """
 
     trials: int = 0
@@ -81,6 +92,8 @@ class Evidence:
     is_shared: bool = True
     is_random: bool = False
     overflows: int = 0
+    further_trials: int = 0
+    passed_at: int = 0
 
     def add_graphs(self, graphs: Collection[int]) -> None:
         """Record the checksums of the autograd graphs of a step's losses.
@@ -108,14 +121,20 @@ class Evidence:
         """Whether so many tests have had no usable gradient that orch stops testing, and leaves batches whole."""
         return self.trials < FIRST_TRIALS and self.attempts - min(self.overflows, MAX_OVERFLOWS) >= MAX_ATTEMPTS
 
-    def wants_trial(self, step: int) -> bool:
+    def wants_trial(self, step: int, shards: int, planned_steps: int | None) -> bool:
         """Return whether `step` should test that splitting a batch leaves the results unchanged.
 
-        The test runs in the first steps, in steps 10, 20, 40 and so on, and after the loss's autograd graph changes.
+        The test runs in the first steps, in steps 10, 20, 40 and so on, then at a constant interval, and shortly before
+        the last of the `planned_steps`. It also runs after the loss's autograd graph changes.
         """
         if self.trials < FIRST_TRIALS:
             return not self.has_given_up
-        return self.is_due or (step % 10 == 0 and (step // 10).bit_count() == 1)
+        if self.is_due or step + BEFORE_END == planned_steps:
+            return True
+        if step % FIRST_GAP or not step:
+            return False
+        longest_gap = GAP_PER_SHARD * shards
+        return (step // FIRST_GAP).bit_count() == 1 if step < longest_gap else step % longest_gap == 0
 
     def division(self, micro_batches: int, shards: int) -> Division:
         """Choose how to split a step, given its numbers of micro-batches and shards.
@@ -141,19 +160,17 @@ class Evidence:
         """Return the name of a value that past steps turn out to have merged wrongly across shards, or "" if none.
 
         `earlier` holds the test findings from which those steps chose their gradient weights and their merge rules,
-        such as sum or mean. `division` says how they split their batches. A value was merged wrongly if this object's
-        newer findings rule out the choice.
+        such as sum or mean. `division` says how they split their batches. A value counts only if none of its earlier
+        rules remains, because the steps have used a rule only where all of them agreed.
         """
         if division is Division.NONE:
             return ""
+        counts = self.split if division is Division.SPLIT else self.whole
+        if earlier.count(division) not in counts and (counts or self.obstacle == LOSS_OBSTACLE):
+            return "the gradient"
         pairs = [(earlier.sequence_rules, self.sequence_rules)]
         pairs += [(earlier.part_rules, self.part_rules)] if division is Division.SPLIT else []
-        for old, new in pairs:
-            for name, rules in new.items():
-                if not rules or old.get(name, rules)[0] not in rules:
-                    return name
-        counts = self.split if division is Division.SPLIT else self.whole
-        return "" if earlier.count(division) in counts else "the gradient"
+        return next((name for old, new in pairs for name, rules in old.items() if rules and not new.get(name)), "")
 
     def count(self, division: Division) -> str:
         """Return the name of the quantity, such as "samples" or "tokens", that weights each shard's gradient.
@@ -162,6 +179,14 @@ class Evidence:
         has reproduced the unsplit batch's gradient in all tests of that kind of split.
         """
         return (self.split if division is Division.SPLIT else self.whole)[0]
+
+
+def doubtful_steps(passed_at: int, last: int) -> str:
+    """Return the sentence that names the steps after the last trial that has passed, up to the step `last`."""
+    return (
+        f"The trial of step {passed_at} has passed, so steps {passed_at + 1} to {last} may be wrong: start again, or "
+        f"give --resume-from a checkpoint from before them"
+    )
 
 
 def graph_checksum(loss: Tensor) -> int:

@@ -23,7 +23,6 @@ class LoopEvidence(Evidence):
         per_sample: For each of the loss's divisors, its value for one sample, if the first trial found it proportional
             to the samples. Dividing by this keeps the bits of a plain mean over samples.
         failures: The trials in a row that have contradicted the earlier ones.
-        further_trials: The trials of a single shard, which look only at its values.
         is_weighed: Whether the loop calls ``run.weigh``.
         is_per_shard: Whether the loss is taken to be that of a shard: the script says so, or fails on more.
         verified: For an evaluation, the values whose merging has been compared with an undivided one.
@@ -35,7 +34,6 @@ class LoopEvidence(Evidence):
     split: list[str] = field(default_factory=lambda: [SAMPLES])
     per_sample: dict[str, float] = field(default_factory=dict)
     failures: int = 0
-    further_trials: int = 0
     is_weighed: bool = False
     is_per_shard: bool = False
     verified: list[str] = field(default_factory=list)

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from orch_runtime.worker.trials import merge_rules, outcomes
 from orch_runtime.worker.trials.constant_randomness import EXACT
-from orch_runtime.worker.trials.evidence import FIRST_TRIALS, Evidence
+from orch_runtime.worker.trials.evidence import FIRST_TRIALS, LOSS_OBSTACLE, Evidence
 from orch_runtime.worker.trials.merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, SUM, Parts
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.trials.trial_noise import TrialNoise
@@ -28,10 +28,6 @@ from orch_runtime.worker.trials.trial_passes import Selection, TrialRun
 from orch_runtime.worker.variables.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
 from orch_runtime.worker.variables.variable_table import shown
 
-LOSS_OBSTACLE = (
-    "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
-    "mean over tokens)"
-)
 NOISE_OBSTACLE = "rounding or random numbers change the gradient so much that a wrong division could go unnoticed"
 NOISE_ROUNDS = 4  # repetitions of each run. A round shows a prediction that rounding decides in 3 of 4 cases
 WIDEST = 10  # noise widens the tolerance of gradients and losses by at most this factor
