@@ -251,6 +251,7 @@ def test_a_worker_is_removed_and_the_job_scaled_after_a_confirmation(open_page: 
     tab.page.route(re.compile("/(drain|scale)$"), take)
     tab.show("cluster")
     orders = tab.page.locator(".card-workers .controls")
+    expect(orders.locator("select")).to_have_value("w2.1")  # the default arrives after the options
     orders.locator("select").select_option("w1.1")
     orders.get_by_role("button", name="Remove").click()  # but does not confirm
     orders.get_by_role("button", name="Remove").click()
