@@ -50,6 +50,7 @@ def test_the_random_fault_test_allows_orch_attach_only_if_no_surviving_process_c
     assert why_attach([machine]) == reason
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.timeout(600)
 def test_a_job_under_random_faults_finishes_unattended_with_the_undisturbed_weights(tmp_path):

@@ -28,6 +28,7 @@ CASES = [
         store,
         marks=[
             *([] if launcher == "scratch" else [pytest.mark.thorough, pytest.mark.real_timeouts]),
+            *([pytest.mark.thorough] if store == "folder" else []),
             pytest.mark.skipif(not is_installed, reason=f"{launcher} is not installed"),
         ],
     )

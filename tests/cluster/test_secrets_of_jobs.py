@@ -105,7 +105,7 @@ def ask_to_leave(site, launcher, name):
     "launcher",
     [
         case("ssh", needs_bubblewrap),
-        case("slurm", needs_bubblewrap),
+        case("slurm", needs_bubblewrap, pytest.mark.thorough),
         case("kubernetes", pytest.mark.thorough, pytest.mark.real_timeouts),
         case("ray", pytest.mark.thorough, pytest.mark.real_timeouts),
     ],

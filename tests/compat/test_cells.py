@@ -10,6 +10,7 @@ from tests.compat.cells import BY_NAME
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1200), pytest.mark.proves("other versions")]
 
 
+@pytest.mark.thorough
 def test_the_hugging_face_trainer_and_automatic_saving_work_with_the_oldest_supported_transformers():
     report = run(BY_NAME["transformers-oldest"], ("trainer", "autosave"))
     assert report["passed"], report

@@ -178,6 +178,7 @@ def test_the_readmes_install_line_works(repository, build_tools, weights, tmp_pa
     train_as_the_readme_says(environment, tmp_path / "project", weights)
 
 
+@pytest.mark.thorough
 def test_wheels_built_from_a_fresh_clone_can_be_installed_and_train_the_readmes_example(
     repository, build_tools, weights, tmp_path
 ):

@@ -135,6 +135,7 @@ def test_the_dashboard_shows_an_ended_job_even_if_a_users_file_shadows_a_standar
         shown.stdout.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 def test_the_printed_dashboard_url_shows_logs_permits_actions_and_works_after_the_job_ends(tmp_path: Path) -> None:
     gate, options, script = tmp_path / "gate", ["--dashboard", "--dashboard-port", "0"], tmp_path / "talks.py"

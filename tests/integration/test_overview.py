@@ -63,7 +63,7 @@ def bottom(tab, selector):
     return box["y"] + box["height"]
 
 
-@pytest.mark.proves("dashboard_panel")
+@pytest.mark.thorough
 def test_the_overview_is_true_for_a_healthy_job_then_without_a_worker_and_then_without_its_coordinator(tmp_path):
     with Terminals(tmp_path, SCRIPT) as terminals, chromium() as browser:
         terminals.type("coordinator", "coordinator", "--workers", "3", "--shards", "3", str(SCRIPT))

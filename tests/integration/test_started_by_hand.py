@@ -202,6 +202,7 @@ def test_a_repeated_coordinator_command_keeps_the_run_and_another_command_is_ref
     assert (tmp_path / ".orch/study").stat().st_mode & 0o777 == 0o700, "it holds the checkpoints"
 
 
+@pytest.mark.thorough
 def test_terminals_are_reported_as_terminals_and_the_next_command_trains_what_it_says(terminals):
     terminals.type("first", "coordinator", "--job", "study", "--workers", "3", "--seed", "1", str(SMALL))
     terminals.type("a", "worker", "--node-id", "alpha")

@@ -62,6 +62,7 @@ def test_a_simulated_job_fails_if_scaling_down_removed_the_only_worker_that_coul
 
 
 @pytest.mark.slow
+@pytest.mark.always
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_each_simulated_regression_scenario_produces_its_intended_situation_and_violates_no_invariant(name):
     met = 0
@@ -75,6 +76,7 @@ def test_each_simulated_regression_scenario_produces_its_intended_situation_and_
 
 
 @pytest.mark.slow
+@pytest.mark.always
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_simulator_detects_each_injected_protocol_bug(name):
     assert noticed_by(name) is not None
@@ -108,6 +110,7 @@ def breaks(simulation):
 
 
 @pytest.mark.slow
+@pytest.mark.always
 def test_the_simulator_restores_the_original_code_after_each_injected_bug():
     before = {name: inspect.getsource(getattr(views, name)) for name in ("form", "_removals")}
     originals = (views.form, views._removals)
@@ -135,6 +138,7 @@ def test_the_seed_determines_the_simulated_schedule():
 
 
 @pytest.mark.slow
+@pytest.mark.always
 @pytest.mark.real_timeouts
 def test_a_seed_gives_the_same_schedule_in_every_process():
     command = [sys.executable, "-m", "tests.simulator", "--seeds", "20", "--processes", "1", "--json"]

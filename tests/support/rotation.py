@@ -1,7 +1,7 @@
-"""A pytest plugin that runs only a third of the rotating live tests (``--rotation K``), so that CI stays short.
+"""A pytest plugin that runs only a third of the rotating system tests (``--rotation K``), so that CI stays short.
 
-A system test rotates if it is `live` and has none of the marks `ALWAYS_MARKS`. Tests rotate by file, because the tests
-of a file often share a job. The thirds are balanced by the CPU times in `COSTS`, which `make rotation-costs` updates.
+A system test rotates if it is `live` or `slow`, and has none of the marks `ALWAYS_MARKS`. Tests rotate by file, because
+the tests of a file often share a job. The thirds are balanced by the CPU times in `COSTS` (`make rotation-costs`).
 `rotation_choice.py` decides which third a commit gets.
 """
 
@@ -20,6 +20,7 @@ from tests.support.tiers import SYSTEM, file_of, keep_only, marks_of, tier_of
 COSTS = Path(".ci/rotation_costs.json")
 #: The CPU time that changed files of other rotations may add, so that a change of all tests cannot exceed CI's limit.
 CHANGED_BUDGET_S = 150
+ROTATING_MARKS = frozenset({"live", "slow"})
 ALWAYS_MARKS = frozenset({"proves", "always"})
 
 
@@ -54,12 +55,12 @@ class Thirds:
 
 def rotates(marks: Collection[str]) -> bool:
     """Return whether a test with these marks is in only one of the rotations."""
-    return tier_of(marks) == SYSTEM and "live" in marks and ALWAYS_MARKS.isdisjoint(marks)
+    return tier_of(marks) == SYSTEM and not ROTATING_MARKS.isdisjoint(marks) and ALWAYS_MARKS.isdisjoint(marks)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("orch")
-    group.addoption("--rotation", type=int, choices=ROTATIONS, help="run only this third of the rotating live tests")
+    group.addoption("--rotation", type=int, choices=ROTATIONS, help="run only this third of the rotating tests")
     group.addoption(
         "--changed-since", metavar="COMMIT", help="with --rotation: also run the test files that differ from COMMIT"
     )

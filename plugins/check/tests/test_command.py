@@ -75,7 +75,7 @@ def test_a_script_that_does_not_train_does_not_pass(check, tmp_path):
 
 @pytest.mark.live
 @pytest.mark.proves("check", "orch check")
-@pytest.mark.parametrize("isolation", ["auto", "read-only"])
+@pytest.mark.parametrize("isolation", [pytest.param("auto", marks=pytest.mark.thorough), "read-only"])
 def test_a_long_training_is_ended_early_and_every_stage_is_verified(check, isolation):
     report = check("--strict", "--isolation", isolation, SCRIPTS / "whole_life.py")
     assert (*result(report), report["verdict"]) == (0, [], "passed")

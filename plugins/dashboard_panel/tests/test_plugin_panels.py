@@ -92,6 +92,7 @@ def test_plugins_add_cards_and_pages_and_a_tab_recovers_when_the_server_returns(
             tab.is_drawn("best_loss")
 
 
+@pytest.mark.thorough
 def test_the_session_of_a_closed_tab_is_freed(tmp_path, monkeypatch):
     folder = finished_job(tmp_path / "home", "demo", {"loss": [2.0, 1.0]})
     install_panels(tmp_path / "site")

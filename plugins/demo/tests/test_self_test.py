@@ -123,6 +123,7 @@ def test_accumulation_and_overflowing_steps_pass_on_this_machine(doctor, part):
     assert (code, outcomes_in(out)) == (0, {part: "passed"}), out
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.proves("sparse gradients")
 def test_sparse_gradients_pass_on_this_machine_under_all_reduce_and_with_owners(doctor):

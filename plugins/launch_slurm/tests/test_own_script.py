@@ -119,7 +119,7 @@ def continue_after_requeue(job: Launched, first: Status) -> None:
     lost_hosts.finish(job, workers=3)
 
 
-@pytest.mark.proves("launch_slurm")
+@pytest.mark.thorough
 def test_the_guides_script_loses_its_first_node_and_passes_two_time_limits(hosts: Hosts, job: Launched) -> None:
     submit(job, SEVERAL_NODES, "--nodes=3")
     trains(job, 3)
