@@ -142,6 +142,28 @@ def test_objects_resume_with_what_training_has_changed_and_with_new_settings(alo
     assert train_with_objects(resumed, 4, patience=10, keeps=keeps) == expected
 
 
+def train_and_copy(run, epochs):
+    model = initial(nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    run.prepare(model, optimizer)
+    best = None
+    for epoch in run.epochs(epochs):
+        for (x,) in run.loader(SAMPLES, batch_size=4):
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            optimizer.step()
+        if epoch == 0:
+            best = copy.deepcopy(model)
+    return best.weight.tolist()
+
+
+def test_a_copy_of_the_model_in_a_variable_that_began_as_none_survives_a_resume(alone, tmp_path):
+    first = alone(shards=2, checkpoint=str(tmp_path))
+    expected = train_and_copy(first, 2)
+    first._session.settle()
+    assert train_and_copy(alone(shards=2, checkpoint=str(tmp_path), resume=(NEWEST,)), 3) == expected
+
+
 def test_a_checkpoint_holds_no_batch_activation_or_data_set(alone, tmp_path):
     run = alone(shards=2, checkpoint=str(tmp_path))
     model = nn.Linear(1, 1)

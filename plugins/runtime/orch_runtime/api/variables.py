@@ -29,6 +29,7 @@ from orch_runtime.worker.variables.object_changes import (
 )
 from orch_runtime.worker.variables.object_scopes import drawing
 from orch_runtime.worker.variables.pass_variables import PassVariables, undoable
+from orch_runtime.worker.variables.rebuilt_state import RebuiltState
 from orch_runtime.worker.variables.script_state import (
     EarlierState,
     EarlierVariables,
