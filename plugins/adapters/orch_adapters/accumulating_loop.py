@@ -326,7 +326,7 @@ class AccumulatingLoop(CustomLoop):
             session.report_activity(f"repeating step {earlier.inputs.step} of shard {shard}", in_trial=True)
             if not self._repeat(earlier, shard):
                 self._accumulation.mark_inexact(OTHER_LOSS)
-                session.warn(f"{OTHER_LOSS}, so the weights differ from those without a failure: {EVERY_BATCH}")
+                session.doubt(f"{OTHER_LOSS}, so the weights differ from those without a failure: {EVERY_BATCH}")
             self._sum = session.take_gradients()
 
     def _end_pass(self, passes: Passes, shard: Shard) -> None:

@@ -74,7 +74,7 @@ class LostHistories:
             if (known := self._session.decisions.get(DECISION + name)) is not None:
                 del self._owners[name]
                 if known["step"] <= step and known["path"] not in grown:
-                    self._session.warn(
+                    self._session.doubt(
                         f"{type(owner).__name__} lacks its entries from before a resume or a new main worker, such as "
                         f"those in {known['path']}, because orch cannot restore a history in that object: log to a "
                         f"file or a tracker, or use the job's curves"

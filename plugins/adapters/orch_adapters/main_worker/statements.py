@@ -513,7 +513,7 @@ class MainStatements:
         """Run the main worker's code after `step` steps again, unless the user has chosen to train without it."""
         files = self._session.outputs.main_only_files(unwatched=False)
         if not self._session.spec.main_timeout_s:
-            self._session.warn(f"{problem}, so what it saves or logs may be missing" + (f": {files}" if files else ""))
+            self._session.doubt(f"{problem}, so what it saves or logs may be missing" + (f": {files}" if files else ""))
             return
         print(f"orch: {problem}", file=sys.stderr, flush=True)
         self._session.repeat_main_code(GlobalStep(step), files)

@@ -14,7 +14,7 @@ from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.checkpoint.names import step_of
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.protocol.leader.checkpoint_schedule import has_failed_last
-from orch_runtime.protocol.leader.decisions import warnings_in
+from orch_runtime.protocol.leader.decisions import doubt_in, warnings_in
 from orch_runtime.protocol.leader.differences import healed
 from orch_runtime.protocol.result_options import result_options
 
@@ -50,6 +50,8 @@ def summarize(
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
     if not (inexact or spec.diagnostics):
         inexact = UNCHECKED
+    inexact = finished.inexact if finished else inexact or (OTHER_HARDWARE if cluster_state.hardware else "")
+    inexact = inexact or doubt_in(cluster_state)
     shard_schedule = format_shards(finished.cuts) if finished and finished.cuts else str(spec.shards)
     is_repeatable = traits_of(spec.mode).chooses_samples
     return Summary(
@@ -64,8 +66,8 @@ def summarize(
         cuts=shard_schedule,
         seed=spec.seed,
         procs_per_worker=spec.procs_per_worker,
-        bit_exact=finished.bit_exact if finished else is_repeatable and not (inexact or cluster_state.hardware),
-        inexact=finished.inexact if finished else inexact or (OTHER_HARDWARE if cluster_state.hardware else ""),
+        bit_exact=(finished.bit_exact if finished else is_repeatable) and not inexact,
+        inexact=inexact,
         weights_sha256=(finished.weights_sha256 or None) if finished else None,
         final=finished.final if finished else progress.means,
         wall_s=round(ended_at - started_at, 3),

@@ -9,6 +9,7 @@ from orch_runtime.protocol.leader.failure_detector import Observed
 WARNING = "warning: "  # begins the name of a decision whose remaining text is a warning about the job's result
 RUN_WARNING = f"@{WARNING}"  # the same, for a warning that a resumed job does not inherit
 FLAW = "flaw: "  # like WARNING, for a difference in the results that makes the job fail at its end
+DOUBT = "doubt: "  # like WARNING, for something that a failure or a resume may have changed
 REQUEUE = "@requeue"  # the signal at which the script's framework would requeue its Slurm job; not inherited
 
 
@@ -38,6 +39,12 @@ def final_failure(cluster_state: ClusterState) -> Failure | None:
         return cluster_state.deferred_failure
     message = f"{'; '.join(text for text, _ in flaws)}. The weights are not affected, and are in the last checkpoint"
     return Failure(WorkerId(json.loads(flaws[0][1])), "exit", message, exit_code=1)
+
+
+def doubt_in(cluster_state: ClusterState) -> str:
+    """Return a reason why the script's files or values may differ from those of an undisturbed job, or ""."""
+    reasons = (name.partition(": ")[2] for name, _ in cluster_state.decisions if name.startswith((FLAW, DOUBT)))
+    return next(reasons, "")
 
 
 def is_warning(name: str) -> bool:

@@ -105,8 +105,8 @@ class ScriptTracking:
             return
         self._restores = self._prepared.restores
         self._state.check_arrival()
-        self._state.report_losses(result_warnings.warn)
-        self._indirect.report_losses(result_warnings.warn)
+        self._state.report_losses(result_warnings.doubt)
+        self._indirect.report_losses(result_warnings.doubt)
 
     @contextmanager
     def _before_passes(self) -> Iterator[bool]:

@@ -15,7 +15,7 @@ from typing import Protocol
 class Recorder(Protocol):
     """A function that prints a warning and sends it to the job."""
 
-    def __call__(self, text: str, *, is_lasting: bool) -> None: ...
+    def __call__(self, text: str, *, is_lasting: bool, is_doubt: bool = False) -> None: ...
 
 
 _recorder: Recorder | None = None
@@ -30,6 +30,17 @@ def warn(text: str, *, is_lasting: bool = True) -> None:
         print(f"orch: {text}", file=sys.stderr, flush=True)
     else:
         _recorder(text, is_lasting=is_lasting)
+
+
+def doubt(text: str) -> None:
+    """Warn that a failure or a resume may have changed a file or a value, and mark the job as not bit-exact.
+
+    Use this only if orch cannot know whether the result has changed.
+    """
+    if _recorder is None:
+        warn(text)
+    else:
+        _recorder(text, is_lasting=True, is_doubt=True)
 
 
 def send_to(recorder: Recorder | None) -> None:

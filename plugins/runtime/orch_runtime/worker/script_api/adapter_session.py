@@ -327,6 +327,10 @@ class AdapterSession:
         """Print the notice `text`, and add it to the job's final summary. The result must be right in spite of it."""
         result_warnings.warn(text)
 
+    def doubt(self, text: str) -> None:
+        """Warn that a failure or a resume may have changed a result, and mark the job as not bit-exact."""
+        result_warnings.doubt(text)
+
     def refuse(self, text: str) -> NoReturn:
         """End the job with the error `text`, which names a cause and a remedy, even if the script catches it."""
         raise self._session.loops.wrong(text)

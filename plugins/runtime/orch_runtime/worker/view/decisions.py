@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 from orch_core.timeouts import scaled
 from orch_runtime.local import known_secrets
 from orch_runtime.protocol.checkpoint.manifest_types import DecisionEntries, Manifest, RunMetadata
-from orch_runtime.protocol.leader.decisions import FLAW, RUN_WARNING, WARNING, is_warning
+from orch_runtime.protocol.leader.decisions import DOUBT, FLAW, RUN_WARNING, WARNING, is_warning
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
@@ -160,13 +160,15 @@ class Decisions:
         """Return whether this worker knows of a value that any worker of this run has given to `record` for `name`."""
         return name in self._known
 
-    def warn(self, text: str, *, is_lasting: bool = True) -> None:
+    def warn(self, text: str, *, is_lasting: bool = True, is_doubt: bool = False) -> None:
         """Print the warning `text` and send it to the leader, unless the same warning was given before.
 
         The call waits a few seconds at most for the leader to store the warning. If `is_lasting` is true, a job that
-        resumes from a later checkpoint inherits the warning.
+        resumes from a later checkpoint inherits the warning. With `is_doubt`, the job no longer counts as bit-exact.
         """
         text = known_secrets.redact(text)
+        if is_doubt and not any(known.startswith(DOUBT) for known in self._known):
+            self.record(DOUBT + text[:WARNING_LENGTH], True)
         name = (WARNING if is_lasting else RUN_WARNING) + text[:WARNING_LENGTH]
         if name in self._known or text in self._warned:
             return
@@ -230,7 +232,7 @@ class Decisions:
         manifest, goes_back = origin
         before: dict[str, Any] = manifest.get(SETUP, new | {"earlier_release": True})
         for name, text in before["decisions"].items():
-            if name.startswith((WARNING, FLAW)):  # it still applies to the state that this run has started from
+            if name.startswith((WARNING, DOUBT, FLAW)):  # it still applies to the state that this run has started from
                 self.record(name, _decoded(text))
         new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(STATE_PREFIX)}
         continues = manifest.get("args") == self._run_metadata["args"] and not goes_back
