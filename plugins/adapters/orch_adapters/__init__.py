@@ -35,6 +35,7 @@ from orch_adapters.job_setup.timestamps import share_time
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.loop_habits import iterators_read_in
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
+from orch_adapters.main_worker.line_events import LineEvents
 from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
 from orch_adapters.order_generators import agree_on_order, derived_generator
@@ -79,6 +80,7 @@ __all__ = [
     "EarlierVariables",
     "Generators",
     "Interleaved",
+    "LineEvents",
     "MicroBatchLoader",
     "MixedIn",
     "Outcome",

@@ -103,7 +103,9 @@ def share(
             saved_buffers.cache_clear()
         return None if moved or len(evaluated) < len(numbers) else (evaluated, training.run.is_main, wrote)
 
+    training.is_sharing_evaluation = True
     ranges = [result for result in training.run.map(evaluate_range, range(count)) if result is not None]
+    training.is_sharing_evaluation = False
     if len(ranges) < count:
         training.shares_evaluations = False
         return None

@@ -37,6 +37,7 @@ from orch_adapters.idle_warning import IdleWarning
 from orch_adapters.job_setup import end_setup
 from orch_adapters.job_setup.decisions import decide
 from orch_adapters.lost_histories import LostHistories
+from orch_adapters.main_worker import single_appends
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
@@ -78,8 +79,8 @@ from orch_runtime.api.variables import (
     UNSENDABLE,
     IndirectState,
     Path,
+    RebuiltState,
     ScriptObjects,
-    ScriptState,
     Snapshot,
     apply,
     detached,
@@ -155,7 +156,7 @@ class Training:
         self.objects = ScriptObjects(scopes_of(frame))
         self.iterators = CountedIterators(self.session.spec.seed)
         self.notices = Notices(run)
-        self.state = ScriptState(self.objects, functools.partial(self.notices.warn, on_any_worker=True))
+        self.state = RebuiltState(self.objects, functools.partial(self.notices.warn, on_any_worker=True))
         self.reports = MissedReports(self.session, self.state)
         self._indirect_state = IndirectState(self.objects)
         self.main_statements = MainStatements(self.session, self.objects, self.state)
@@ -166,6 +167,7 @@ class Training:
         self.declared: dict[str, list[str]] = {}
         self.merges_results = True
         self.shares_evaluations = True
+        self.is_sharing_evaluation = False
         self._own_losses: list[float] = []  # of the present step, in `compute_alone`
         self._computed_steps = 0  # the job's first steps, without a gap, in which this process has run a pass
         self._opened = 0  # the number of steps that this process has begun
@@ -269,12 +271,14 @@ class Training:
         ]
         objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
-        self.state.begin()
+        self.state.begin_with(prepared)
         self._indirect_state.begin(names_iterators=not self.state.skips_iterators)
         self.run.keep(indirect=self._indirect_state)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
         self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
+        if self.ranks <= 1 and not self.run.is_main:
+            single_appends.discard_while(self._runs_common_code)
         self.collectives.activate()
         group_test.watch(self.collectives, self.ranks)
         end_setup(self.session)
@@ -288,6 +292,11 @@ class Training:
             "carry()",
             "variables",
         }
+
+    def _runs_common_code(self) -> bool:
+        """Return whether the main worker runs the script's present line too, and with the same values."""
+        has_own_samples = self.is_in_pass or self.main_statements.is_in_trial or self.is_sharing_evaluation
+        return self.session.is_training and not has_own_samples
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
@@ -354,13 +363,15 @@ class Training:
     def report_arrival(self, *, is_end: bool = False) -> None:
         """Do the follow-up work after this worker has loaded training state from a checkpoint or another worker.
 
-        This warns about script variables that could not be restored. If the worker has taken over as rank 0, it also
+        This reports script variables that could not be restored. If the worker has taken over as rank 0, it also
         performs the saves and log calls that its predecessor did not complete. It is safe to call this when nothing was
         loaded.
         """
         if self.run.is_main or not self.session.resumed_at:  # a checkpoint also has what only the main worker needs
-            self.state.report_losses(self.session.warn)
-            self._indirect_state.report_losses(self.session.warn)
+            if error := self.state.take_error():
+                self.session.refuse(error)
+            self.state.report_losses(self.session.doubt)
+            self._indirect_state.report_losses(self.session.doubt)
         self.histories.check(is_end=is_end)
         self.session.outputs.advance()
         self.reports.catch_up()

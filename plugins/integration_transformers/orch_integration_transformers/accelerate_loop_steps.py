@@ -95,11 +95,13 @@ class CustomLoops:
         run.prepare(*training.with_state_dict(names, but=_is_from_accelerate))
         run.prepare(*filter(None, [accelerator.scaler]), EarlierVariables(training.objects))
         run.keep(accelerator=self)
-        training.objects.lists_unprepared = training.state.skips_iterators = True
+        training.objects.opens_optimizers = training.state.skips_iterators = True
         training.begin()
         if start.values is not None:
             training.state.backdate(start.values, fingerprints(frame))
         self._unrestored = UnrestoredState(training)
+        if training.ranks <= 1:
+            training.session.outputs.before_final_write = self._leave_files_to_main
         training.reports.deliver = accelerator.send_to_trackers
         first = 0 if self.was_loaded else min(first, decide("the first epoch", first))
         others = self.epochs.other_loops
@@ -108,6 +110,11 @@ class CustomLoops:
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
         return training
+
+    def _leave_files_to_main(self) -> None:
+        """End this worker before it writes a file after training, unless it is the main one."""
+        if (session := adapter_session(self._run)).has_ended:
+            session.leave_end_to_main()
 
     # ---------------------------------------------------------------- batches
 
@@ -253,7 +260,7 @@ class CustomLoops:
         """Finish restoring the loop positions at the first batch after a state was loaded, and warn about any gaps."""
         assert self.training is not None
         assert self.loop is not None
-        warn = self.training.session.warn
+        warn = self.training.session.doubt
         is_within_pass = self.loop.number > 0
         self._has_loaded_state = False
         self._repeater.catch_up(frame)

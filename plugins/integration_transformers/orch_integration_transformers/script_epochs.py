@@ -19,6 +19,7 @@ from typing import Any, NoReturn
 
 from orch_adapters import (
     Generators,
+    LineEvents,
     Snapshot,
     Training,
     adapter_session,
@@ -79,6 +80,7 @@ class ScriptEpochs:
         self._is_unread = False  # the present epoch has begun before the script has asked for its first batch
         self._lacks_state = False  # this worker has joined, and installs the state only with its first pass
         self._empty_loops = 0
+        self._exit: LineEvents | None = None  # of a `while` loop
         self._skipped: tuple[Snapshot, list[int]] | None = None  # the objects and weights after a skipped `while` loop
 
     @property
@@ -124,6 +126,7 @@ class ScriptEpochs:
         self._open(self._start_at(at))
         assert self._training is not None
         self._outer = at
+        self._watch_exit(at)
         self._control.postpone_state()
         if self._next_epoch() is None:
             return
@@ -139,7 +142,7 @@ class ScriptEpochs:
             changed = before.changes()
             before.restore(changed)
             if calls := calls_before_batches(at.loop, {path[1] for path in changed if len(path) == 2}):
-                self._training.session.warn(
+                self._training.session.doubt(
                     f"a new or resumed worker runs `{'`, `'.join(calls)}` with the variables of the first epoch, so "
                     f"the results may differ: write the loop at line {at.loop.lineno} as `for epoch in range(...)`"
                 )
@@ -170,7 +173,7 @@ class ScriptEpochs:
         before, versions = skipped
         changed = [path for path in before.changes() if path in before.table.entries]
         if names := listed(changed) or ("the weights" if versions != self._versions() else ""):
-            adapter_session(self._run).warn(
+            adapter_session(self._run).doubt(
                 f"the new main worker has changed {names} after the loop, perhaps for the second time: call "
                 f"accelerator.wait_for_everyone() directly after the `while` loop"
             )
@@ -286,6 +289,7 @@ class ScriptEpochs:
         if not name or self._control.decide_entrance(name) != name:
             return self._start_at(Running(frame, reader.loop))
         self._outer = outer
+        self._watch_exit(outer)
         return self._starts.get(outer.loop) or self._start_at(outer)
 
     def note_request(self, frame: FrameType) -> None:
@@ -323,11 +327,15 @@ class ScriptEpochs:
         elif is_on_purpose and position.at == self._outer and not detection.trains_after(position.at):
             self.end()
 
-    def _has_left(self) -> bool:
-        """Return whether the script has left its step loop, judging by the call stack.
+    def _watch_exit(self, outer: Running) -> None:
+        """End training at the first line after a `while` loop, so that later lines cannot change the job's state."""
+        if isinstance(outer.loop, ast.While):
+            self._exit = LineEvents(detection.lines_after_training(outer), (), lambda _: self.end_if_left())
+            self._exit.install()
+            self._exit.start()
 
-        Only a loop over a range signals its own end.
-        """
+    def _has_left(self) -> bool:
+        """Return whether the script has left its step loop, judging by the call stack."""
         outer = self._outer
         if outer is None or threading.current_thread() != threading.main_thread():
             return False
@@ -341,6 +349,8 @@ class ScriptEpochs:
     def end(self) -> None:
         """End training with the present step, unless the script's own loop over epochs does that."""
         self._warn_of_repeated_lines()
+        if self._exit is not None:
+            self._exit.uninstall()
         if self._epochs is None or self.are_counted or self.has_ended:
             return
         if self._is_unread and self.outer_name and not self.positions.has_trained(self.outer_name):

@@ -23,6 +23,7 @@ from typing import TypeGuard
 from orch_adapters import is_behind_own_test, is_own_module, parsed, script_frames
 
 Loop = ast.For | ast.While
+_DEFINITIONS = ast.FunctionDef | ast.ClassDef
 MAIN_TEST = re.compile(r"main_process|process_index|is_main|rank\b", re.IGNORECASE)
 
 
@@ -164,6 +165,21 @@ def trains_after(running: Running) -> bool:
 def _trains_after(path: str, loop: Loop) -> bool:
     later = (node for statement in following(path, loop) for node in ast.walk(statement) if isinstance(node, Loop))
     return any(_always_trains(later_loop) or {"next", "backward"} <= names_in(later_loop) for later_loop in later)
+
+
+def lines_after_training(running: Running) -> set[tuple[str, int]]:
+    """Return the files and lines that the script may run next after this loop, or none if it may train again."""
+    lines = set[tuple[str, int]]()
+    for frame in script_frames(running.frame):
+        path = frame.f_code.co_filename
+        last = running.loop.end_lineno if frame is running.frame else frame.f_lineno
+        later = {line for _, _, line in frame.f_code.co_lines() if line and last and line > last}
+        statements = (node for node in ast.walk(parsed(path) or ast.Pass()) if isinstance(node, ast.stmt))
+        run_later = [node for node in statements if node.lineno in later and not isinstance(node, _DEFINITIONS)]
+        if any(map(_is_backward, _reachable(run_later))):
+            return set()
+        lines |= {(path, line) for line in later}
+    return lines
 
 
 def following(path: str, loop: Loop) -> list[ast.stmt]:

@@ -5,8 +5,6 @@ from collections.abc import Callable, Hashable
 from itertools import takewhile
 from typing import Any
 
-import torch
-
 from orch_adapters import READS_ITERATOR, Training, count_of, idle_iterators, is_output, iterators_read_in, listed
 from orch_integration_transformers.training_loop_detection import (
     Loop,
@@ -24,7 +22,7 @@ RESTARTED_ITERATOR = (
 
 
 class UnrestoredState:
-    """A record of the iterators, optimizers and loop positions in an Accelerate script that orch cannot restore.
+    """A record of the iterators and loop positions in an Accelerate script that orch cannot restore.
 
     Attributes:
         is_within_iteration: Whether the script's present iteration has already taken a batch that a new worker, which
@@ -35,7 +33,6 @@ class UnrestoredState:
         self._training = training
         self._first_places: dict[str, Hashable] = {}
         self._iterators: list[tuple[Any, ...]] = []
-        self._optimizers: list[tuple[Any, ...]] = []
         self.is_within_iteration = False
 
     def note_request(self, loop: str, place: Hashable) -> None:
@@ -43,7 +40,7 @@ class UnrestoredState:
         self.is_within_iteration = self._first_places.setdefault(loop, place) != place
 
     def survey(self, reader: Reader) -> None:
-        """Find the loop's other iterators and unprepared optimizers. Call this while the script asks for a batch."""
+        """Find the loop's other iterators. Call this while the script asks for a batch."""
         assert reader.loop is not None
         names = names_in(reader.loop)
         table = self._training.objects.table()
@@ -55,7 +52,6 @@ class UnrestoredState:
         self._iterators = [
             path for path in idle_iterators(table) if path not in counters and names & {*path[1:]} - {"self"}
         ]
-        self._optimizers = [path for path, value in opaque.items() if isinstance(value, torch.optim.Optimizer)]
 
     @property
     def has_new_iterators(self) -> bool:
@@ -63,7 +59,7 @@ class UnrestoredState:
         return not all(map(self._training.state.existed, self._iterators))
 
     def report(self, reader: Reader, warn: Callable[[str], None], *, is_within_pass: bool) -> None:
-        """Warn about the iterators, optimizers and loop positions that the newly loaded state does not restore."""
+        """Warn about the iterators and loop positions that the newly loaded state does not restore."""
         assert reader.loop is not None
         state = self._training.state
         counted = self._training.iterators.wrapped
@@ -80,8 +76,6 @@ class UnrestoredState:
                 f"the iterator {listed(iterators)} begins anew in a new or resumed worker, so what the script computes "
                 f"from it may differ: orch restores only the iterators that the loss reads"
             )
-        if self._optimizers:
-            warn(f"{listed(self._optimizers)} begins anew in a new or resumed worker: give it to accelerator.prepare()")
         for loop in (outer for outer in reader.around if reads_through(outer, "zip")):
             warn(f"the items of {ast.unparse(loop.iter)} (line {loop.lineno}) differ in a new or resumed worker")
         if self.is_within_iteration:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_testing.live import LiveJob
-from tests.support.frameworks import DEATHS, on_orch, reference
+from tests.support.frameworks import on_orch, reference
 from tests.support.scenarios import HANG_S
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
@@ -42,7 +42,9 @@ def without_rows(numbers):
 
 
 # Epochs that are left early cannot be resumed in the middle.
-@pytest.mark.parametrize("kind", [*kinds("generator", "restarts", "epochs", but="limited_epochs"), "further_samples"])
+@pytest.mark.parametrize(
+    "kind", [*kinds("generator", "restarts", "epochs", but="limited_epochs"), "further_samples", "later_optimizer"]
+)
 def test_a_loop_survives_a_stop_and_the_death_of_the_main_worker_in_its_last_step(tmp_path, kind):
     expected = reference(tmp_path / "plain", SCRIPT, kind, "15")
     assert alone(tmp_path, kind, "15", stop_at=7).summary["steps"] == 7
@@ -102,8 +104,9 @@ def test_a_resume_is_refused_if_the_loss_reads_an_iterator_whose_position_is_los
 
 def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path):
     assert warnings_besides_idle_workers(alone(tmp_path, "first_lines", stop_at=10)) == []
-    (warning,) = warnings_besides_idle_workers(alone(tmp_path, "first_lines"))
+    (warning,) = warnings_besides_idle_workers(ended := alone(tmp_path, "first_lines"))
     assert "runs `record(epoch)` with the variables of the first" in warning
+    assert (ended.summary["bit_exact"], ended.summary["inexact"]) == (False, warning)
 
 
 @pytest.mark.always
@@ -113,15 +116,12 @@ def test_a_resume_at_an_epoch_boundary_does_not_overwrite_the_save_of_an_earlier
     assert ((tmp_path / "first-phase").read_text(), "first-phase" in warning) == ("3", True)
 
 
-def test_a_job_fails_if_its_end_has_run_twice_and_has_appended_different_rows(tmp_path):
-    options = ["--coordinators", "1", "--min-workers", "2"]
-    with LiveJob(
-        tmp_path, SCRIPT, "mean_after_loop", "6", workers=2, shards=None, options=options, env={DEATHS: "0@0"}
-    ) as job:
-        ended = job.finish(HANG_S)
-    assert (ended.code, ended.summary["steps"]) == (1, 6), ended.output
-    assert "rows.jsonl has the lines of both runs" in ended.summary["failure"]["message"]
-    assert "has changed total after the loop" in warnings_besides_idle_workers(ended)[0]
+def test_the_lines_after_a_while_loop_take_effect_once_and_stay_out_of_the_last_checkpoint(tmp_path):
+    found, ended = on_orch(tmp_path, SCRIPT, "mean_after_loop", "6", deaths="0@0", options=["--min-workers", "2"])
+    expected = reference(tmp_path / "plain", SCRIPT, "mean_after_loop", "6")
+    assert without_rows(found) == pytest.approx(without_rows(expected), abs=1e-5), ended.output
+    assert (tmp_path / "rows.jsonl").read_text() == (tmp_path / "plain/rows.jsonl").read_text()
+    assert (warnings_besides_idle_workers(ended), ended.summary["bit_exact"]) == ([], True)
 
 
 def test_an_installed_program_that_imports_accelerate_late_keeps_one_output_folder_after_a_kill(tmp_path):

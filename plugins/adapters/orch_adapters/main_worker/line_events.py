@@ -18,7 +18,7 @@ from orch_runtime.api.training import calling_frames
 PATCH = Patch(
     "sys.settrace",
     "sys.monitoring.register_callback",
-    reason="Notices where main-only code ends, and where it begins if its test does not ask the framework.",
+    reason="Notices where main-only code or a `while` loop ends, and main-only code that does not ask the framework.",
     off="--no-integrations",
 )
 SPARE_TOOLS = (3, 4)  # the ids that PEP 669 does not reserve
@@ -29,7 +29,7 @@ class LineEvents:
 
     Args:
         lines: The lines to report, as pairs of a file and a line number.
-        modules: The global variables of the modules that have these lines.
+        modules: The global variables of the modules that have these lines. Running functions are found without them.
         reached: Gets the frame that is about to run one of `lines`.
     """
 
@@ -45,6 +45,7 @@ class LineEvents:
         self._thread = threading.get_ident()
         self._codes: dict[int, CodeType] = {}  # by id, because a code object's hash is slow
         self._is_started = self._is_following = False
+        self._tool: int | None = None
 
     def install(self) -> None:
         """Prepare tracing by finding the functions that contain the source lines that this tracer reports.
@@ -54,7 +55,9 @@ class LineEvents:
         tool = next((tool for tool in SPARE_TOOLS if sys.monitoring.get_tool(tool) is None), None)
         if not self._lines or tool is None:
             return
-        functions = (referrer for referrer in gc.get_referrers(*self._modules) if type(referrer) is FunctionType)
+        self._tool = tool
+        referrers = gc.get_referrers(*self._modules) if self._modules else ()
+        functions = (referrer for referrer in referrers if type(referrer) is FunctionType)
         outer = [
             *(function.__code__ for function in functions),
             *(caller.f_code for caller in calling_frames(sys._getframe())),
@@ -65,6 +68,12 @@ class LineEvents:
         PATCH.hook(sys.monitoring.register_callback, tool, sys.monitoring.events.LINE, self._on_line)
         for code in self._codes.values():
             sys.monitoring.set_local_events(tool, code, sys.monitoring.events.LINE)
+
+    def uninstall(self) -> None:
+        """Stop reporting lines, and let another tool have the id."""
+        tool, self._tool = self._tool, None
+        if tool is not None:
+            sys.monitoring.free_tool_id(tool)
 
     def can_report(self, file: str, lines: range) -> bool:
         """Return whether this tracer can notice when execution reaches `lines` of `file`.

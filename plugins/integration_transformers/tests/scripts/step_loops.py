@@ -183,6 +183,7 @@ def mean_after_loop():
             total += compute(next(batches), step)
             step += 1
     total /= step
+    model.bias.data += 1
     record(total)
 
 
@@ -228,6 +229,15 @@ def further_samples():
     for epoch in range(STEPS // 5):
         for batch in loader:
             compute(torch.cat([batch, next(extras)]), epoch)
+
+
+def later_optimizer():
+    scale, tuner = torch.ones(1, requires_grad=True), None
+    for epoch in range(STEPS // 5):
+        for batch in loader:
+            scale.grad = scale.detach() - compute(batch * scale.item(), epoch)
+            tuner = tuner or torch.optim.Adam([scale], 0.1)
+            tuner.step()
 
 
 def short_epochs():

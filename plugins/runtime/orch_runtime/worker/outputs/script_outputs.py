@@ -60,6 +60,7 @@ class ScriptOutputs:
     Attributes:
         attempts: Decides which of the job's files the set-up sees, and whether it runs once more.
         main_progress: The main worker's record of its way through the loop. It is None in all other processes.
+        before_final_write: Is called before the script opens a file for writing after its training loop.
         is_fast_forwarding: Returns whether the script is still on its way to the point at which the job continues.
     """
 
@@ -77,6 +78,7 @@ class ScriptOutputs:
         self._fail_at_end = fail_at_end
         self.attempts = SetupAttempts(setting, position, self._is_own, self._warn, self.stop, restart)
         self.main_progress: MainProgress | None = None
+        self.before_final_write: Callable[[], None] = lambda: None
         self.is_fast_forwarding = position.is_fast_forwarding
         self._is_watching = False
         self._last_event: FileEvent | None = None  # of the script's thread, since the last point of the loop
@@ -501,6 +503,8 @@ class ScriptOutputs:
             if not self._position.has_reached_loops():
                 self.attempts.watch_checkpoints(event)
         elif not differences.is_library_cache(self._record, path):
+            if is_script and event.operation in OPENS and not self._position.is_training():
+                self.before_final_write()
             if is_script and self._block is not None:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
