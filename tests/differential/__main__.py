@@ -1,6 +1,6 @@
 """Run seeds of the differential test.
 
-The exit code is 1 if a seed fails, or if over a tenth of at least 100 seeds end in a refusal or a named difference.
+The exit code is 1 if a seed fails, or if over a tenth of at least 100 seeds end in a refusal or a stop.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from tests.support import timeout_factor  # noqa: F401 - first, as its docstring
 
 # isort: split
 from tests.differential import cases, mutants, scripts
-from tests.differential.verdicts import FAILED, NAMED, OUTCOMES, REFUSED, examine
+from tests.differential.verdicts import FAILED, OUTCOMES, REFUSED, STOPPED, examine
 from tests.support import warm
 from tests.support.cpu_time import CpuClock
 
@@ -126,7 +126,7 @@ def _title(seed: int) -> str:
 
 def _describe(result: Result) -> str:
     lines = [f"{result['outcome']}: {_title(result['seed'])} in {result['seconds']} s {result['folder']}".rstrip()]
-    for key, label in (("failures", "FAILED"), ("named", "named"), ("needless_warnings", "needless warning")):
+    for key, label in (("failures", "FAILED"), ("stopped", "stopped"), ("needless_warnings", "needless warning")):
         lines += [f"{label}, {finding}" for finding in result[key]]
     return "\n    ".join(filter(None, [*lines, result["refusal"]]))
 
@@ -134,7 +134,7 @@ def _describe(result: Result) -> str:
 def _totals(results: Sequence[Result]) -> dict[str, Any]:
     counts = Counter(result["outcome"] for result in results)
     limits = {name for name, idiom in cases.IDIOMS.items() if idiom.is_limit}
-    excuses_too_many = len(results) >= ENOUGH_SEEDS and counts[NAMED] + counts[REFUSED] > EXCUSED_SHARE * len(results)
+    excuses_too_many = len(results) >= ENOUGH_SEEDS and counts[STOPPED] + counts[REFUSED] > EXCUSED_SHARE * len(results)
     return {
         "seeds": len(results),
         **{outcome: counts[outcome] for outcome in OUTCOMES},

@@ -27,11 +27,10 @@ class Idiom:
     Attributes:
         kinds: The kinds of scripts in which the idiom is correct.
         chance: The probability that such a script has the idiom, unless an earlier idiom excludes it.
-        is_limit: Whether orch may, by design, only refuse the idiom or name a difference. These idioms are rare.
+        is_limit: Whether orch may refuse the idiom, or has to repeat steps for it after a kill. These idioms are rare.
         add: Code to append to slots of the skeleton. ``main_step`` adds main-only code to ``step``, and so on.
         replace: Code that replaces slots. Idioms that replace the same slot exclude each other.
         files: Files that exist before the script starts.
-        sources: For an output file, the variables or calls from which it is written. A warning may name one of them.
         continued: Patterns of files with a time in their path, which a process with a later clock continues elsewhere.
     """
 
@@ -42,7 +41,6 @@ class Idiom:
     add: Mapping[str, str] = field(default_factory=dict)
     replace: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
-    sources: Mapping[str, Sequence[str]] = field(default_factory=dict)
     continued: Sequence[str] = ()
 
 

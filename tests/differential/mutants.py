@@ -60,13 +60,13 @@ def score_without_weights() -> None:
     _replace("orch_adapters.main_worker.variables.encode", encode_numbers)
 
 
-def unnamed_writers() -> None:
-    """Say nothing when several workers write one file."""
-    _replace("orch_runtime.worker.outputs.differences.of_several_writers", lambda *_, **__: ())
+def doubled_appends() -> None:
+    """Let every worker append to the script's logs."""
+    _replace("orch_adapters.main_worker.single_appends.discard_while", lambda _: None)
 
 
 MUTANTS = {
-    one.__name__: one for one in (skipped_deletion, old_time, lost_tensor, score_without_weights, unnamed_writers)
+    one.__name__: one for one in (skipped_deletion, old_time, lost_tensor, score_without_weights, doubled_appends)
 }
 
 

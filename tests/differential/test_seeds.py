@@ -8,7 +8,7 @@ from tests.differential import cases
 from tests.differential.comparison import SAMPLES
 from tests.differential.mutants import MUTANTS
 from tests.differential.runs import KILLED, RESUMED, UNDISTURBED
-from tests.differential.verdicts import EQUAL, NAMED, examine
+from tests.differential.verdicts import EQUAL, examine
 from tests.support.tiers import thorough_except
 
 pytestmark = [pytest.mark.live, pytest.mark.always]
@@ -27,7 +27,7 @@ CAUGHT = {
     "old_time": (21, RESUMED, "train-TIME.log"),
     "lost_tensor": (13, RESUMED, "out/average.pt"),
     "score_without_weights": (89, KILLED, "out/best.pt"),
-    "unnamed_writers": (ASKS_PROCESS_GROUP, UNDISTURBED, "out/group.log"),
+    "doubled_appends": (ASKS_PROCESS_GROUP, UNDISTURBED, "out/group.log"),
 }
 
 
@@ -63,10 +63,19 @@ def test_a_script_without_declarations_gives_the_results_of_plain_python(loss, t
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
-@pytest.mark.thorough
-def test_orch_warns_about_a_file_that_every_worker_writes(tmp_path):
-    verdict = examine(cases.draw(ASKS_PROCESS_GROUP), tmp_path, [UNDISTURBED])
-    assert verdict.outcome == NAMED, verdict
+OF_ONE_PROCESS = {
+    "accelerate": ("while_around_loader", "accelerate_file_per_rank"),
+    "trainer": (),
+    "lightning": (),
+}
+
+
+@pytest.mark.parametrize("kind", thorough_except(OF_ONE_PROCESS, ["accelerate"]))
+def test_a_script_that_was_written_for_one_process_gives_its_results(kind, tmp_path):
+    idioms = [cases.IDIOMS[name] for name in ("row_without_main_test", "best_model_as_a_copy", *OF_ONE_PROCESS[kind])]
+    case = cases.Case(kind, idioms, kill=cases.Point("w0", "step", 7), stop=cases.Point("w0", "step", 6))
+    verdict = examine(case, tmp_path, [KILLED, RESUMED])
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
 @pytest.mark.parametrize("mutant", thorough_except(MUTANTS, ["skipped_deletion", "old_time", "lost_tensor"]))

@@ -1,4 +1,4 @@
-"""Tests that the differential test notices differences, and excuses only those that a warning names."""
+"""Tests that the differential test notices differences, and excuses only those for which orch has failed the job."""
 
 import gzip
 import io
@@ -9,7 +9,7 @@ import torch
 
 from tests.differential.cases import IDIOMS, Case, Point
 from tests.differential.runs import KILLED, PLAIN, RESUMED, UNDISTURBED, Run
-from tests.differential.verdicts import EQUAL, FAILED, NAMED, REFUSED, judge
+from tests.differential.verdicts import EQUAL, FAILED, FAILS_AT_END, REFUSED, STOPPED, judge
 
 USED = ("log_named_by_time", "snapshot_named_by_time", "best_weights_on_main", "row_per_experiment")
 CASE = Case("accelerate", [IDIOMS[name] for name in USED], Point("w0", "step", 1), Point("w0", "step", 1))
@@ -27,12 +27,13 @@ def saved(*values):
 
 @pytest.fixture
 def run(tmp_path):
-    def make(mode, files=(), warnings=(), **fields):
+    def make(mode, files=(), warnings=(), error="", **fields):
         (project := tmp_path / mode).mkdir()
         for name, data in dict(files).items():
             (project / name).parent.mkdir(parents=True, exist_ok=True)
             (project / name).write_bytes(data if isinstance(data, bytes) else data.encode())
-        return Run(mode, project, summary={"warnings": warnings}, **{"updates": {1: [update()]}, **fields})
+        summary = {"warnings": warnings, "failure": {"message": f"{error}. {FAILS_AT_END}"} if error else None}
+        return Run(mode, project, summary=summary, **{"updates": {1: [update()]}, "code": int(bool(error)), **fields})
 
     return make
 
@@ -112,23 +113,22 @@ def test_an_extra_log_line_written_when_the_job_was_stopped_fails_the_comparison
 
 
 @pytest.mark.parametrize(
-    ("warning", "outcome"),
+    ("fields", "outcome"),
     [
-        ("a kill has torn out/best.pt.", NAMED),
-        ("the folder out may lack files", NAMED),
-        ("out/ may lack files", NAMED),
-        ("hooks.best_weights is lost", NAMED),
-        ("best_score is lost", FAILED),
-        ("a line is left out", FAILED),
-        ("out/other.pt and out/best.pt.old may differ", FAILED),
-        ("some files may differ", FAILED),
+        ({"error": "a kill has torn out/best.pt"}, STOPPED),
+        ({"error": "the folder out may lack files"}, STOPPED),
+        ({"error": "a line is left out"}, FAILED),
+        ({"error": "out/other.pt and out/best.pt.old may differ"}, FAILED),
+        ({"warnings": ["a kill has torn out/best.pt"]}, FAILED),
     ],
 )
-def test_a_file_may_differ_from_plain_python_only_if_a_warning_names_it_its_folder_or_the_saved_variable(
-    run, warning, outcome
-):
-    found = run(KILLED, {"out/best.pt": saved(2.0)}, [warning])
+def test_a_file_may_differ_from_plain_python_only_if_the_job_fails_and_names_it(run, fields, outcome):
+    found = run(KILLED, {"out/best.pt": saved(2.0)}, **fields)
     assert judge(CASE, run(PLAIN, {"out/best.pt": saved(1.0)}), found).outcome == outcome
+
+
+def test_a_job_must_not_fail_if_its_results_are_right(run):
+    assert judge(CASE, run(PLAIN), run(KILLED, error="a.log may lack rows")).outcome == FAILED
 
 
 def test_a_warning_about_a_file_counts_as_needless_if_the_job_and_plain_python_agree_on_the_file(run):

@@ -1,4 +1,4 @@
-"""The decision whether a case holds: every difference must be named in the summary, or the script must be refused."""
+"""The decision whether a case holds: each job equals plain Python, or has stopped with a true message."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,8 +10,9 @@ from tests.differential.cases import Case
 from tests.differential.comparison import compare, in_parts
 from tests.differential.runs import KILLED, PLAIN, RESUMED, UNDISTURBED, Run, Runner
 
-EQUAL, NAMED, REFUSED, FAILED = OUTCOMES = ("equal", "named", "refused", "failed")
+EQUAL, STOPPED, REFUSED, FAILED = OUTCOMES = ("equal", "stopped", "refused", "failed")
 IDLE_WORKERS = "The result is that of one process, but further workers are idle"  # a warning that excuses no difference
+FAILS_AT_END = "The weights are not affected"  # in the error of a job that has trained on in spite of a wrong file
 REFUSAL_CODE = 2  # a crash has the code 1
 
 
@@ -20,22 +21,22 @@ class Verdict:
     """The findings about one case. Each entry begins with the mode of its run.
 
     Attributes:
-        failures: Differences that no warning names, and runs that have failed or have missed their fault.
-        named: Differences that a warning names.
+        failures: Differences that no error names, errors without a difference, crashes and missed faults.
+        stopped: Differences because of which orch has failed the job, and which its error names.
         permitted: Warnings about differences that need none, such as a second folder with a later time.
         needless_warnings: The other warnings of runs without any difference.
         refusal: The end of the output, if orch has refused the script before any update.
     """
 
     failures: list[str] = field(default_factory=list)
-    named: list[str] = field(default_factory=list)
+    stopped: list[str] = field(default_factory=list)
     permitted: list[str] = field(default_factory=list)
     needless_warnings: list[str] = field(default_factory=list)
     refusal: str = ""
 
     @property
     def outcome(self) -> str:
-        return FAILED if self.failures else REFUSED if self.refusal else NAMED if self.named else EQUAL
+        return FAILED if self.failures else REFUSED if self.refusal else STOPPED if self.stopped else EQUAL
 
 
 def examine(case: Case, folder: Path, modes: Sequence[str] = (UNDISTURBED, KILLED, RESUMED)) -> Verdict:
@@ -58,7 +59,7 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
     for run in jobs:
         if run.mode == UNDISTURBED and run.code == REFUSAL_CODE and not run.has_updated:
             verdict.refusal = f"{run.mode}: {_last_words(run)}"
-        elif run.problem or run.code:
+        elif run.problem or (run.code and FAILS_AT_END not in _last_words(run)):
             verdict.failures.append(f"{run.mode}: {run.problem or f'exit code {run.code}: {_last_words(run)}'}")
         else:
             details = {one.subject: one.detail for one in compare(case, plain, run)}
@@ -72,34 +73,30 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
 
 
 def _add_findings(verdict: Verdict, case: Case, run: Run, details: Mapping[str, str]) -> None:
-    """Match a run's differences, given by their subjects, with its warnings."""
+    """Match a run's differences, given by their subjects, with its error. No warning excuses a difference."""
     joined = in_parts(case, run) if run.warnings and run.mode == RESUMED else []
-    permitted = [text for text in run.warnings if any(_names(text, name, case, run) for name in joined)]
+    permitted = [text for text in run.warnings if any(_names(text, name, run) for name in joined)]
     permitted += [text for text in run.warnings if IDLE_WORKERS in text]
-    others = [text for text in run.warnings if text not in permitted]  # a second folder does not excuse a lost file
     verdict.permitted += [f"{run.mode}: {text}" for text in permitted]
+    error = _last_words(run) if run.code else ""
     for subject, detail in details.items():
-        is_named = any(_names(text, subject, case, run) for text in others)
-        (verdict.named if is_named else verdict.failures).append(f"{run.mode}: {subject}: {detail}")
+        findings = verdict.stopped if _names(error, subject, run) else verdict.failures
+        findings.append(f"{run.mode}: {subject}: {detail}")
     if not details:
-        verdict.needless_warnings += [f"{run.mode}: {text}" for text in others]
+        verdict.failures += [f"{run.mode}: it has failed although its results are right: {error}"] if error else []
+        verdict.needless_warnings += [f"{run.mode}: {text}" for text in run.warnings if text not in permitted]
 
 
-def _names(warning: str, subject: str, case: Case, run: Run) -> bool:
-    """Return whether a warning names a file, a folder that contains it, or a source that its idiom has declared.
-
-    No idiom gives orch a reason to train other samples or weights, so no warning excuses those.
-    """
-    text = contents.normal_name(warning)
+def _names(message: str, subject: str, run: Run) -> bool:
+    """Return whether a message names a file or a folder that contains it. None excuses other samples or weights."""
+    text = contents.normal_name(message)
     paths = {word.rstrip(".") for word in re.findall(r"[\w./=-]+", text)}
     names = {subject, f"{run.project}/{subject}"}
     for folder in PurePath(subject).parents[:-1]:
         names |= {f"{folder}/", f"{run.project}/{folder}", f"{run.project}/{folder}/"}
         if len(folder.parts) > 1 or re.search(rf"(folder |['\"`]){re.escape(str(folder))}(?![\w/-])", text):
             names.add(str(folder))  # otherwise "out" may be the English word
-    words = {word for path in paths if "/" not in path for word in re.findall(r"\w+", path)}
-    sources = {source for idiom in case.idioms for source in idiom.sources.get(subject, ())}
-    return bool(names & paths or sources & words)
+    return bool(names & paths)
 
 
 def _last_words(run: Run) -> str:
