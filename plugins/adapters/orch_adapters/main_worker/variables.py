@@ -256,7 +256,7 @@ def _mark(entry: Entry) -> Any:
     """Return a cheap fingerprint of a script variable for detecting changes, without reading from a device."""
     value = entry.value
     if isinstance(value, float):
-        return "nan" if math.isnan(value) else value
+        return "nan" if math.isnan(value) else float(value)  # NumPy's would compare itself with each item of a tuple
     if value is None or isinstance(value, int | str):
         return value
     if isinstance(value, Tensor):
