@@ -571,6 +571,19 @@ def test_mkdir_still_raises_for_a_folder_that_a_worker_in_another_slot_has_creat
             os.mkdir("lock")
 
 
+def test_a_survivor_that_repeats_a_call_of_the_main_worker_may_create_its_folder_again(job):
+    with job.worker("w1", is_adapted=False) as survivor:
+        job.train()
+        with job.worker(is_adapted=False) as outputs:
+            job.train()
+            with outputs.for_job():
+                os.mkdir("epoch-1")
+        with survivor.for_job(), survivor.attempt("once", 0):
+            os.mkdir("epoch-1")
+            with pytest.raises(FileExistsError):
+                os.mkdir("epoch-1")
+
+
 def test_a_warning_lists_the_logs_to_which_repeated_steps_write_again(job):
     for job.step in (9, 4):
         with job.worker():

@@ -347,6 +347,8 @@ class ScriptOutputs:
         self._once = OnceAppends(self._folder / kind, f"{self._setting.started_at} {self._setting.generation} {call}")
         with unobserved():
             self._once.undo()
+            if self._block is None and kind == "once":  # the main worker would make the call if it were alive
+                self._training.allow_folders_again()
         try:
             yield
         finally:

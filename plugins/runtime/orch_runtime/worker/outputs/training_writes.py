@@ -78,13 +78,17 @@ class TrainingWrites:
         Binary files that are already open are recorded as output right away. Waiting for them to grow would not work,
         because a compressor such as gzip may hold all written data in memory.
         """
-        self._record.refresh()
-        repeated_folders.allow_again(self._record, self._position.step, self._claim_folder)
+        self.allow_folders_again()
         for path in self._writers.buffered:
             if os.path.isfile(path) and not is_text(path):
                 self._record.add(path, Use.WRITTEN | Use.HELD)
             elif os.path.isfile(path):
                 self._begin_append(path, size_of(path))
+
+    def allow_folders_again(self) -> None:
+        """Let code that this process may be repeating for a dead one create that one's folders again."""
+        self._record.refresh()
+        repeated_folders.allow_again(self._record, self._position.step, self._claim_folder)
 
     def _claim_folder(self, folder: str) -> bool:
         """Return whether the script's `mkdir` of an existing folder may be treated as a harmless repetition.
