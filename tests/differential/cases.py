@@ -88,4 +88,6 @@ def draw(seed: int) -> Case:
     saves = slot == "w0" and kind != "own" and IDIOMS["atomic_save"] in idioms  # `run.once` chooses any worker
     places = [place for place in PLACES if saves or place != "save"]
     (place,) = random.choices(places, [PLACES[place][0] for place in places])
+    if place == "end" and kind in ("trainer", "lightning"):  # only the main worker runs the end of such a script
+        slot = "w0"
     return Case(kind, idioms, Point(slot, place, random.choice(PLACES[place][1])), stop, min_workers)

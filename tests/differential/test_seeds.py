@@ -78,6 +78,13 @@ def test_a_script_that_was_written_for_one_process_gives_its_results(kind, tmp_p
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
+def test_a_row_is_made_up_if_the_main_worker_dies_before_it_has_ever_written_that_log(tmp_path):
+    kill = cases.Point("w0", "epoch", 0)
+    case = cases.Case("accelerate", [cases.IDIOMS["row_without_main_test"]], kill=kill, stop=kill)
+    verdict = examine(case, tmp_path, [KILLED])
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
 @pytest.mark.parametrize("mutant", thorough_except(MUTANTS, ["skipped_deletion", "old_time", "lost_tensor"]))
 def test_the_differential_test_finds_a_deliberately_reintroduced_bug(mutant, tmp_path):
     seed, mode, subject = CAUGHT[mutant]

@@ -278,7 +278,7 @@ class Training:
         self.main_statements.begin()
         self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
         if self.ranks <= 1 and not self.run.is_main:
-            single_appends.discard_while(self._runs_common_code)
+            single_appends.discard_while(self._runs_common_code, self.main_statements.note_discarded_append)
         self.collectives.activate()
         group_test.watch(self.collectives, self.ranks)
         end_setup(self.session)

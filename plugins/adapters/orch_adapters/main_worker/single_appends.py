@@ -23,12 +23,16 @@ PATCH = Patch(
 PASS_ON = ("orch_", "pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
 
 
-def discard_while(is_same_on_all: Callable[[], bool]) -> None:
-    """Discard the appends of this process's script whenever `is_same_on_all()` says that the main worker makes them."""
+def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str], None]) -> None:
+    """Discard the appends of this process's script whenever `is_same_on_all()` says that the main worker makes them.
+
+    `discarded` gets the path of each.
+    """
 
     def open_file(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         only_appends = "a" in mode and "+" not in mode
         if only_appends and isinstance(file, str | os.PathLike) and _is_by_script() and is_same_on_all():
+            discarded(os.fsdecode(file))
             file = os.devnull
         return original(file, mode, *args, **options)
 

@@ -317,6 +317,11 @@ class MainStatements:
             oldest = next(number for number, noted in enumerate(self._noted) if noted.site is crowding)
             self._dropped[crowding] = self._noted.pop(oldest).duty
 
+    def note_discarded_append(self, path: str) -> None:
+        """Record that this worker has left an append to `path` to the main worker, which may be dead."""
+        step = self._session.steps_applied
+        self._skipped.setdefault(f"the append to {path}", [step, 0])[1] = step
+
     def pass_step(self) -> None:
         """Record that the script has finished the code between two training steps, such as saving and logging.
 
