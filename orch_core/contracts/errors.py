@@ -38,11 +38,13 @@ class NeedsTorchrun(ConfigurationError):
     Args:
         message: The text to show to the user.
         processes: The number of processes that the script requires, or 0 if any number works. Also an attribute.
+        is_distributed: Whether the feature is meant for several processes, as FSDP is. Also an attribute.
     """
 
-    def __init__(self, message: str, processes: int = 0) -> None:
+    def __init__(self, message: str, processes: int = 0, *, is_distributed: bool = False) -> None:
         super().__init__(message)
         self.processes = processes
+        self.is_distributed = is_distributed
 
 
 class MalformedMessage(OrchError):

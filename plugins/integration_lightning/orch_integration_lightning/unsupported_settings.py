@@ -22,7 +22,8 @@ def check_strategy(strategy: Any) -> None:
     if plain not in (*REPLACED, "singledevice") and not plain.startswith("ddp"):
         raise NeedsTorchrun(
             f"strategy={name!r} does more than share out batches, and orch needs the whole model on each worker: "
-            f"leave strategy out, or write the loop by hand and shard the model over run.mesh()"
+            f"leave strategy out, or write the loop by hand and shard the model over run.mesh()",
+            is_distributed=True,
         )
     if getattr(strategy, "_ddp_comm_hook", None) is not None:
         raise NeedsTorchrun("orch has no DDP for a ddp_comm_hook: leave it out, and choose a compression with --sync")

@@ -12,7 +12,8 @@ from orch_core.contracts.errors import NeedsTorchrun
 
 BACKWARD = (
     "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
-    "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode"
+    "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode. "
+    "The function that has this loop must not be a generator"
 )
 OLD_ITERATOR = (
     "the script reads an iterator of its training loader after the next epoch or another pass has begun, which orch "
@@ -38,7 +39,8 @@ def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]
         if is_set or any(value for key, value in options.items() if key.startswith(name)):
             raise NeedsTorchrun(
                 f"Accelerate cannot train on orch with {name}: it shares a model out, and orch needs all of it on each "
-                f"worker; a loop that is written by hand can shard it over run.mesh()"
+                f"worker; a loop that is written by hand can shard it over run.mesh()",
+                is_distributed=True,
             )
 
 

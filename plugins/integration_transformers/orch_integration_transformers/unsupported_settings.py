@@ -16,7 +16,7 @@ def check(trainer: Any, trial: Any) -> None:
     """Raise ConfigurationError if a library lacks something, or orch does not support one of the Trainer's settings."""
     adapter_session().warn_once(version_checks.for_trainer())
     for why in _reasons_for_torchrun(trainer):
-        raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}")
+        raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}", is_distributed=BY_HAND in why)
     for why in _reasons(trainer, trial):
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
     if getattr(trainer.args, "save_on_each_node", False):

@@ -83,7 +83,7 @@ def way_out(error: BaseException, spec: JobSpec, *, is_distributed: bool) -> str
     process, because more would change the batch size or train separate models.
     """
     if _script.calls_init:
-        return NO_COMMAND if is_distributed else ""
+        return NO_COMMAND if is_distributed or isinstance(error, NeedsTorchrun) else ""
     asked = (error.processes if isinstance(error, NeedsTorchrun) else 0) or _script.processes
     command = torchrun_hint.for_job(spec, asked or spec.per_worker_batches or (0 if is_distributed else 1))
     return f"To run the script unchanged: {command}"

@@ -261,7 +261,9 @@ def _sentence(error: BaseException) -> str:
 
 
 def _is_for_torchrun(error: BaseException) -> bool:
-    return isinstance(error, NeedsTorchrun) or _wants_process_group(error) or bool(_missing_variable(error))
+    if isinstance(error, NeedsTorchrun):
+        return error.is_distributed
+    return _wants_process_group(error) or bool(_missing_variable(error))
 
 
 def _wants_process_group(error: BaseException) -> bool:
