@@ -15,7 +15,7 @@ class Logger:
 
 def watching(logger, decisions, warnings, variables):
     record = SimpleNamespace(get=decisions.get, record=decisions.setdefault)
-    session = SimpleNamespace(is_main=True, steps_applied=5, decisions=record, warn=warnings.append)
+    session = SimpleNamespace(is_main=True, steps_applied=5, decisions=record, doubt=warnings.append)
     histories = LostHistories(session, ScriptObjects({"script": variables}))
     histories.watch({"loggers": [logger]})
     return histories
