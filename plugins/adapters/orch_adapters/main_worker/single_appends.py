@@ -9,6 +9,7 @@ import io
 import os
 import sys
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from orch_runtime.api.patches import Patch
@@ -20,7 +21,7 @@ PATCH = Patch(
     reason="Discards what a script for one process appends to a file on a worker other than the main one.",
     off="--no-integrations",
 )
-PASS_ON = ("orch_", "pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
+PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
 
 
 def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str], None]) -> None:
@@ -31,7 +32,8 @@ def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str],
 
     def open_file(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         only_appends = "a" in mode and "+" not in mode
-        if only_appends and isinstance(file, str | os.PathLike) and _is_by_script() and is_same_on_all():
+        is_path = isinstance(file, str | os.PathLike)
+        if only_appends and is_path and _is_by_script(sys._getframe(1)) and is_same_on_all():
             discarded(os.fsdecode(file))
             file = os.devnull
         return original(file, mode, *args, **options)
@@ -39,7 +41,7 @@ def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str],
     PATCH.replace_function("open", open_file, builtins, io)
 
 
-def _is_by_script() -> bool:
-    """Return whether the script opens the file, and not a library for its own purposes, such as a lock."""
-    modules = (str(frame.f_globals.get("__name__")) for frame in calling_frames(sys._getframe()))
+def _is_by_script(caller: FrameType) -> bool:
+    """Return whether the script opens the file, and not orch or a library for its own purposes, such as a lock."""
+    modules = (str(frame.f_globals.get("__name__")) for frame in calling_frames(caller))
     return is_own_module(next((name for name in modules if not name.startswith(PASS_ON)), "builtins"))
