@@ -65,4 +65,4 @@ def test_a_trainer_that_reads_extra_data_is_refused_before_any_update_and_the_su
     output = orch(tmp_path, "run", "--workers=2", "--coordinators=1", SCRIPT, "reads", code=2)
     assert "has updated" not in output
     command = re.findall(r"makes its own data.*unchanged: orch (.*)", output)[-1]
-    assert orch(tmp_path, *shlex.split(command)).count("has updated") == 2 * 6
+    assert orch(tmp_path, *shlex.split(command)).count("has updated") == 6  # the script is for one process
