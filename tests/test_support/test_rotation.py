@@ -24,6 +24,7 @@ def test_always(): pass
 def test_feature(): pass
 @mark.slow
 def test_without_a_job(): pass
+def test_quick(): pass
 """
 #: A plugin that applies each rotation to one collection, because collecting the whole project is slow.
 ALL_ROTATIONS = """
@@ -92,18 +93,19 @@ def test_the_thirds_are_about_equally_expensive():
 @pytest.mark.slow
 def test_a_rotation_leaves_out_only_the_rotating_tests_of_unchanged_files(clone):
     everything = collect(clone)
-    assert everything - collect(clone, "--rotation=1") == {"test_b.py::test_rotating", "test_c.py::test_rotating"}
+    of_b, of_c = ({f"test_{name}.py::test_rotating", f"test_{name}.py::test_without_a_job"} for name in "bc")
+    assert everything - collect(clone, "--rotation=1") == of_b | of_c
     commit(clone, "test_b.py", "2026-03-02T10:00")
-    assert everything - collect(clone, "--rotation=1", "--changed-since=HEAD~") == {"test_c.py::test_rotating"}
+    assert everything - collect(clone, "--rotation=1", "--changed-since=HEAD~") == of_c
 
 
 @pytest.mark.slow
 def test_new_times_replace_only_the_costs_of_the_files_that_they_cover(clone):
-    rows = [{"test": f"test_a.py::test_{name}", "cpu_seconds": 7.2} for name in ("rotating", "always")]
+    rows = [{"test": f"test_a.py::test_{name}", "cpu_seconds": 7.2} for name in ("rotating", "without_a_job", "always")]
     (clone / "times").write_text("\n".join(map(json.dumps, rows)))
     (clone / "test_c.py").unlink()
     collect(clone, "--balance-rotations=times")
-    assert json.loads((clone / COSTS).read_text()) == {"test_a.py": 7, "test_b.py": 2}
+    assert json.loads((clone / COSTS).read_text()) == {"test_a.py": 14, "test_b.py": 2}
 
 
 def test_a_branch_keeps_its_rotation_and_runs_all_files_that_it_has_changed(clone):

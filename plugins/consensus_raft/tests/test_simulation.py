@@ -23,12 +23,14 @@ TRIED_FIRST = {"ForgetsVotes": 129, "KeepsLeading": 19}  # these seeds are tried
 
 
 @pytest.mark.slow
+@pytest.mark.always
 def test_the_invariants_hold_under_seeded_faults_and_the_group_recovers_afterwards() -> None:
     for seed in range(SEEDS):
         run_seed(seed)
 
 
 @pytest.mark.slow
+@pytest.mark.always
 def test_the_invariants_hold_if_all_disks_but_one_are_lost_again_and_again() -> None:
     for seed in range(SEEDS):
         run_seed(seed, faults=LOSSES)
@@ -182,6 +184,7 @@ MUTANTS: tuple[tuple[type[Node], tuple[int, ...], Faults | None], ...] = (
 
 
 @pytest.mark.slow
+@pytest.mark.always
 @pytest.mark.parametrize(("mutant", "replicas", "faults"), MUTANTS, ids=[mutant[0].__name__ for mutant in MUTANTS])
 def test_a_broken_rule_is_caught(mutant: type[Node], replicas: tuple[int, ...], faults: Faults | None) -> None:
     first = TRIED_FIRST.get(mutant.__name__, 0)
