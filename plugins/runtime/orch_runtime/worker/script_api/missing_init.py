@@ -164,7 +164,8 @@ def _refusal(*, has_adapters: bool) -> ConfigurationError:
     reveal that, because many such scripts fall back to a single process when WORLD_SIZE is not set.
     """
     used, _ = _names()
-    return (NeedsTorchrun if used & _DISTRIBUTED else ConfigurationError)(_message(has_adapters=has_adapters))
+    message = _message(has_adapters=has_adapters)
+    return NeedsTorchrun(message, is_distributed=True) if used & _DISTRIBUTED else ConfigurationError(message)
 
 
 def _message(*, has_adapters: bool) -> str:
