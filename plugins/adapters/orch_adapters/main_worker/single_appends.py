@@ -1,20 +1,23 @@
 """The rule that only the main worker appends to the script's logs, so that they have each row once.
 
 A script for one process needs no test for the main process around ``open("scores.csv", "a")``. But every worker runs
-that line, with the same values. So the other workers get the null device in place of the file.
+that line, with the same values. So the other workers get an anonymous file in its place. The null device
+would not do, because `os.fsync` fails on it.
 """
 
 import builtins
 import io
 import os
 import sys
+import tempfile
+import threading
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.script_source import is_own_module
-from orch_runtime.api.training import calling_frames
+from orch_runtime.api.training import calling_frames, unobserved
 
 PATCH = Patch(
     "{builtins,io}.open",
@@ -22,6 +25,7 @@ PATCH = Patch(
     off="--no-integrations",
 )
 PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
+LOADS_SAMPLES = ("torch.utils.data.", "orch_runtime.worker.data.", "orch_streams.")
 
 
 def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str], None]) -> None:
@@ -29,19 +33,27 @@ def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str],
 
     `discarded` gets the path of each.
     """
+    training_thread = threading.get_native_id()  # a forked process has another one
 
     def open_file(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
         only_appends = "a" in mode and "+" not in mode
         is_path = isinstance(file, str | os.PathLike)
-        if only_appends and is_path and _is_by_script(sys._getframe(1)) and is_same_on_all():
+        is_candidate = only_appends and is_path and threading.get_native_id() == training_thread
+        if is_candidate and _is_by_script(sys._getframe(1)) and is_same_on_all():
             discarded(os.fsdecode(file))
-            file = os.devnull
+            with unobserved(), tempfile.TemporaryFile() as anonymous:
+                file = os.dup(anonymous.fileno())
         return original(file, mode, *args, **options)
 
     PATCH.replace_function("open", open_file, builtins, io)
 
 
 def _is_by_script(caller: FrameType) -> bool:
-    """Return whether the script opens the file, and not orch or a library for its own purposes, such as a lock."""
-    modules = (str(frame.f_globals.get("__name__")) for frame in calling_frames(caller))
-    return is_own_module(next((name for name in modules if not name.startswith(PASS_ON)), "builtins"))
+    """Return whether the script opens the file, and not orch or a library for its own purposes, such as a lock.
+
+    A data set's code does not count, because each worker loads other samples and so has rows of its own.
+    """
+    modules = [str(frame.f_globals.get("__name__")) for frame in calling_frames(caller)]
+    if any(name.startswith(LOADS_SAMPLES) for name in modules):
+        return False
+    return is_own_module(next((name for name in modules if name.partition(".")[0] not in PASS_ON), "builtins"))
