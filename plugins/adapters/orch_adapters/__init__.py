@@ -36,7 +36,7 @@ from orch_adapters.logged_values import curve_name, record_evaluation, record_lo
 from orch_adapters.loop_habits import iterators_read_in
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.line_events import LineEvents
-from orch_adapters.main_worker.statements import is_behind_own_test, is_repeating, watch
+from orch_adapters.main_worker.statements import in_framework_save, is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
 from orch_adapters.order_generators import agree_on_order, derived_generator
 from orch_adapters.plain_copies import MixedIn, Override, StandsIn
@@ -114,6 +114,7 @@ __all__ = [
     "from_main",
     "gpus_of_script",
     "idle_iterators",
+    "in_framework_save",
     "install_setup",
     "is_behind_own_test",
     "is_from_earlier_release",

@@ -348,7 +348,7 @@ class OnOrch(CountsRanks, Accelerator):
         def write() -> str:
             self._is_writing = True
             try:
-                with process_identity.as_main():
+                with process_identity.as_main(), orch_adapters.in_framework_save():
                     act()
             finally:
                 self._is_writing = False

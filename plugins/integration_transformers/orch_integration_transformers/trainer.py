@@ -433,7 +433,7 @@ class OnOrch(Evaluates):
         def write() -> Any:
             job.is_writing = True
             try:
-                with _as_rank(state, is_main=True):
+                with _as_rank(state, is_main=True), orch_adapters.in_framework_save():
                     if self.args.push_to_hub and self.hub_model_id is None:  # only the main worker has done this
                         self.init_hf_repo()
                     save(model, trial)
@@ -448,6 +448,10 @@ class OnOrch(Evaluates):
             raise ConfigurationError(
                 f"load_best_model_at_end: {best} is not on this host; put output_dir where all hosts see it"
             )
+
+    def save_model(self, *args: Any, **options: Any) -> None:
+        with orch_adapters.in_framework_save():
+            super().save_model(*args, **options)
 
     def log(self, logs: dict[str, float], *args: Any, **options: Any) -> None:
         if self._orch.steps.logged is not None:

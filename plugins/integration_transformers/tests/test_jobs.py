@@ -22,9 +22,10 @@ KINDS = {  # a script, and its own arguments
     "lora": f"finetune.py {TUNING}",
     "packing": f"finetune.py {TUNING} --packing --packing_strategy wrapped --max_length 12",
 }
+SAVE_STEPS = 20
 ARGUMENTS = (
     "--use_cpu --per_device_train_batch_size 5 --gradient_accumulation_steps 2 --learning_rate 3e-3 "
-    "--lr_scheduler_type constant --logging_steps 1 --eval_strategy steps --eval_steps 7 --save_steps 20 "
+    f"--lr_scheduler_type constant --logging_steps 1 --eval_strategy steps --eval_steps 7 --save_steps {SAVE_STEPS} "
     "--save_total_limit 2 --report_to none --disable_tqdm True"
 )
 ENVIRONMENT = {"OMP_NUM_THREADS": "1"}
@@ -84,9 +85,11 @@ def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tm
             first.wait_out(victim)
             first.wait_members(2, 300)
             after = first.wait("a formed view", lambda status: status["formed"] == status["view"]["number"])["step"]
-            assert victim not in {row["id"] for row in members(first.wait_step(after + 5))}
+            next_save = after - after % SAVE_STEPS + SAVE_STEPS  # changes the model's config on the main worker alone
+            assert victim not in {row["id"] for row in members(first.wait_step(next_save + 2))}
         first.orch("stop")
         stopped = finished(first)
+    assert not stopped.summary["rollbacks"], stopped.output
     assert len(stopped.summary["recoveries"]) == 2
     assert stopped.summary["bit_exact"]
     steps = str(stopped.summary["steps"] + MORE)

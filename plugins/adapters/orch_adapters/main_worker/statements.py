@@ -115,6 +115,14 @@ def is_repeating() -> bool:
     return _active is not None and _active.is_repeating
 
 
+def in_framework_save() -> AbstractContextManager[None]:
+    """Return a context for a framework's save, whose changes to the script's variables a new main worker must get.
+
+    `save_pretrained`, for example, writes the model's class into its config, and only on the worker that saves.
+    """
+    return nullcontext() if _active is None else _active.keeping_changes()
+
+
 def is_behind_own_test(frame: FrameType) -> bool:
     """Return whether `frame` is running inside an `if` that checks the rank without asking the framework.
 
@@ -316,6 +324,19 @@ class MainStatements:
             ((crowding, _),) = Counter(noted.site for noted in self._noted).most_common(1)
             oldest = next(number for number, noted in enumerate(self._noted) if noted.site is crowding)
             self._dropped[crowding] = self._noted.pop(oldest).duty
+
+    @contextmanager
+    def keeping_changes(self) -> Iterator[None]:
+        """Store the script's variables that the block changes on the main worker, for its replacement."""
+        if not (self.sites and self._session.is_main and self._is_between_steps):
+            yield
+            return
+        self._variables.take_over(self._recover_variables)
+        self._variables.enter_statement()
+        try:
+            yield
+        finally:
+            self._variables.leave_statement()
 
     def note_discarded_append(self, path: str) -> None:
         """Record that this worker has left an append to `path` to the main worker, which may be dead."""

@@ -80,6 +80,7 @@ class MainVariables:
         self._of_dormant: dict[Path, tuple[object, Marks]] = {}  # each container's entries, and their fingerprints
         self._steps = 0
         self._outside: _AllMarks | None = None  # on the main worker: when it has last entered or left a statement
+        self._depth = 0  # of the main-only statements that are running; a framework's save may enclose one
         self._own: set[Path] = set()  # changed by main-only statements
         self._common: set[str] = set()  # variables that other code changes
         self._is_from_main: bool | None = None  # of a state that has just arrived
@@ -99,13 +100,16 @@ class MainVariables:
             self._journal.changed_at = dict([*self._changed_at.items()][:NAMES_KEPT])
 
     def enter_statement(self) -> None:
-        self._note_common(self._mark_all())
+        if not self._depth:
+            self._note_common(self._mark_all())
+        self._depth += 1
 
     def leave_statement(self) -> None:
         """Save the variables that were changed by the statement that has just ended, which only rank 0 runs.
 
         A replacement worker can load them only after the next call of :meth:`Journal.write`.
         """
+        self._depth -= 1
         before, self._outside = self._outside, self._mark_all()
         if changed := _changed(before, self._outside):
             self._own.update(changed)
