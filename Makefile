@@ -91,7 +91,7 @@ test: $(COMPILED) ## Run the quick tests, among them real jobs with kills
 test-system: $(COMPILED) install-system-tools ## Run all system tests: mutants, and every feature from end to end (PART=2/4 for a part)
 	@$(call parallel_then_alone,--tier system $(if $(PART),--part $(PART)))
 
-rotation-costs: $(COMPILED) ## Balance CI's three rotations by the CPU times of the last `make test-system`
+rotation-costs: $(COMPILED) ## Balance CI's rotations by the CPU times of the last `make test-system`
 	@$(PYTEST) --collect-only -qq --tier system --balance-rotations build/cpu-times-test-system.jsonl
 
 # The results are put aside when all tests have passed, so that the next run begins anew.

@@ -1,8 +1,8 @@
-"""A pytest plugin that runs only a third of the rotating system tests (``--rotation K``), so that CI stays short.
+"""A pytest plugin that runs only a sixth of the rotating system tests (``--rotation K``), so that CI stays short.
 
 A system test rotates if it is `live` or `slow`, and has none of the marks `ALWAYS_MARKS`. Tests rotate by file, because
-the tests of a file often share a job. The thirds are balanced by the CPU times in `COSTS` (`make rotation-costs`).
-`rotation_choice.py` decides which third a commit gets.
+the tests of a file often share a job. The rotations are balanced by the CPU times in `COSTS` (`make rotation-costs`).
+`rotation_choice.py` decides which one a commit gets.
 """
 
 import json
@@ -24,7 +24,7 @@ ROTATING_MARKS = frozenset({"live", "slow"})
 ALWAYS_MARKS = frozenset({"proves", "always"})
 
 
-class Thirds:
+class Assignment:
     """An assignment of test files to rotations that makes the rotations about equally expensive."""
 
     def __init__(self, costs_s: Mapping[str, float]) -> None:
@@ -60,7 +60,7 @@ def rotates(marks: Collection[str]) -> bool:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("orch")
-    group.addoption("--rotation", type=int, choices=ROTATIONS, help="run only this third of the rotating tests")
+    group.addoption("--rotation", type=int, choices=ROTATIONS, help="run only this sixth of the rotating tests")
     group.addoption(
         "--changed-since", metavar="COMMIT", help="with --rotation: also run the test files that differ from COMMIT"
     )
@@ -71,17 +71,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     rotation = config.getoption("rotation")
     if rotation is None:
         return
-    thirds = Thirds(json.loads((config.rootpath / COSTS).read_text()))
+    assignment = Assignment(json.loads((config.rootpath / COSTS).read_text()))
     since = config.getoption("changed_since")
     try:
         changed = changed_files(config.rootpath, since) if since else set()
     except LookupError as error:
         raise pytest.UsageError(str(error)) from error
-    added = thirds.affordable(changed, rotation)
+    added = assignment.affordable(changed, rotation)
 
     def is_wanted(item: pytest.Item) -> bool:
         file = file_of(item)
-        return not rotates(marks_of(item)) or file in added or thirds.rotation_of(file) == rotation
+        return not rotates(marks_of(item)) or file in added or assignment.rotation_of(file) == rotation
 
     keep_only(config, items, is_wanted)
 
@@ -112,4 +112,4 @@ def _update_costs(session: pytest.Session, times: Path) -> None:
         elif file in earlier_s:
             costs_s[file] = earlier_s[file]
     path.write_text(json.dumps(costs_s, indent=1) + "\n")
-    print(f"CPU seconds of the rotating tests: {json.dumps(Thirds(costs_s).totals_s)}")
+    print(f"CPU seconds of the rotating tests: {json.dumps(Assignment(costs_s).totals_s)}")

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-ROTATIONS = (1, 2, 3)
+ROTATIONS = (1, 2, 3, 4, 5, 6)
 MAIN_BRANCHES = ("origin/main", "main")
 #: Without a merge base, the commits within this time before the newest one count as one change.
 RECENT = timedelta(hours=4)

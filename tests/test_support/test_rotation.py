@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.rotation import COSTS, Thirds
+from tests.support.rotation import COSTS, Assignment
 from tests.support.rotation_choice import ROTATIONS, changed_files, choose
 
 TREE = Path(__file__).parents[2]
@@ -85,8 +85,8 @@ def test_the_rotations_together_contain_every_system_test(tmp_path):
         assert [test for test in rotating if essential in test] == []
 
 
-def test_the_thirds_are_about_equally_expensive():
-    totals_s = Thirds(json.loads((TREE / COSTS).read_text())).totals_s.values()
+def test_the_rotations_are_about_equally_expensive():
+    totals_s = Assignment(json.loads((TREE / COSTS).read_text())).totals_s.values()
     assert 0 < max(totals_s) <= 1.05 * min(totals_s)
 
 
@@ -120,7 +120,7 @@ def test_a_branch_keeps_its_rotation_and_runs_all_files_that_it_has_changed(clon
 
 def test_the_main_branch_has_one_rotation_for_each_day(clone):
     rotations = set()
-    for day in ("02", "03", "04"):
+    for day in (f"{2 + number:02}" for number in range(len(ROTATIONS))):
         commit(clone, "test_a.py", f"2026-03-{day}T01:00")
         morning = choose(clone)
         commit(clone, "test_b.py", f"2026-03-{day}T20:00")
@@ -138,6 +138,6 @@ def test_an_unknown_commit_is_not_taken_for_an_unchanged_tree(clone):
 
 
 def test_changed_files_of_other_rotations_run_only_within_a_budget():
-    thirds = Thirds({"own.py": 500, "long.py": 140, "short.py": 20})
-    assert thirds.affordable(["own.py", "long.py"], rotation=1) == {"long.py"}
-    assert thirds.affordable(["own.py", "long.py", "short.py"], rotation=1) == {"short.py"}
+    assignment = Assignment({"own.py": 500, "long.py": 140, "short.py": 20})
+    assert assignment.affordable(["own.py", "long.py"], rotation=1) == {"long.py"}
+    assert assignment.affordable(["own.py", "long.py", "short.py"], rotation=1) == {"short.py"}
