@@ -53,3 +53,14 @@ def test_the_rows_of_a_data_loader_and_of_another_thread_are_kept(tmp_path, disc
     with ThreadPoolExecutor() as pool:
         pool.submit(append).result()
     assert (path.read_text(), discarded) == ("row" * 3, [])
+
+
+@pytest.mark.parametrize("earlier", ["header\n", None])
+def test_a_script_that_also_reads_its_log_sees_the_earlier_rows_and_adds_none(tmp_path, discarded, earlier):
+    path = tmp_path / "log"
+    if earlier:
+        path.write_text(earlier)
+    names = {"__name__": "__main__", "path": path}
+    exec("with open(path, 'a+') as file: file.write('row'); file.seek(0); seen = file.read()", names)
+    assert names["seen"] == f"{earlier or ''}row"
+    assert (path.read_text() if path.exists() else None, discarded) == (earlier, [str(path)])

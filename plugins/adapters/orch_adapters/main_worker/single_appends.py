@@ -8,10 +8,12 @@ would not do, because `os.fsync` fails on it.
 import builtins
 import io
 import os
+import shutil
 import sys
 import tempfile
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -36,12 +38,14 @@ def discard_while(is_same_on_all: Callable[[], bool], discarded: Callable[[str],
     training_thread = threading.get_native_id()  # a forked process has another one
 
     def open_file(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
-        only_appends = "a" in mode and "+" not in mode
         is_path = isinstance(file, str | os.PathLike)
-        is_candidate = only_appends and is_path and threading.get_native_id() == training_thread
+        is_candidate = "a" in mode and is_path and threading.get_native_id() == training_thread
         if is_candidate and _is_by_script(sys._getframe(1)) and is_same_on_all():
             discarded(os.fsdecode(file))
             with unobserved(), tempfile.TemporaryFile() as anonymous:
+                if "+" in mode:  # the script may read the earlier rows
+                    with suppress(FileNotFoundError), original(file, "rb") as log:
+                        shutil.copyfileobj(log, anonymous)
                 file = os.dup(anonymous.fileno())
         return original(file, mode, *args, **options)
 
