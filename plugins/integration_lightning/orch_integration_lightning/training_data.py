@@ -233,8 +233,9 @@ class JobEpochs:
             batches.given = done
         self._epochs = job_epochs
         self._first = next(self._epochs, None)
+        comes_later = training.session.comes_later
         self.is_over = False
-        if self._first is not None and training.run.step:
+        if self._first is not None and (comes_later or training.run.step):
             epoch.ready = epoch.started = epoch.processed = epoch.completed = self._first
 
     def next(self) -> bool:

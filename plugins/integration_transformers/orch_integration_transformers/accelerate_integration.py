@@ -178,7 +178,7 @@ class OnOrch(CountsRanks, Accelerator):
         self.ranks = orch_adapters.ranks_of(run)
         self.loops = CustomLoops(self, run)
         self._is_writing = False
-        self._began_late = run.step > 0
+        self._began_late = adapter_session(run).comes_later
         self.register_save_state_pre_hook(self._mark_folder)  # before the script's hooks, which may write files
 
     def _plain_state(self) -> Any:

@@ -103,7 +103,7 @@ class ScriptEpochs:
     @property
     def _known_entrance(self) -> str:
         """The loop at which this worker joins the job, or "" if it has joined or is among the job's first workers."""
-        is_later = self._training is None and (self._run.step or adapter_session(self._run).joins_members)
+        is_later = self._training is None and adapter_session(self._run).comes_later
         return (self._control.entrance or "") if is_later else ""
 
     def _start_at(self, at: Running, *, is_tentative: bool = False) -> Start:

@@ -351,10 +351,10 @@ class OnOrch(Evaluates):
         return super().get_total_train_batch_size(args) * (self._orch.training.ranks or 1)
 
     def _evaluate(self, *args: Any, **options: Any) -> Any:
-        """Evaluate, except for the `eval_on_start` evaluation on a worker that joins or resumes a job after step 0."""
+        """Evaluate, except for the `eval_on_start` evaluation on a worker that joins or resumes a training."""
         job = self._orch
         history = self.state.log_history
-        if job.run.step and not job.has_begun:
+        if not job.has_begun and job.training.session.comes_later:
             return None
         before = len(history)
         metrics = super()._evaluate(*args, **options)

@@ -110,13 +110,13 @@ class AdapterSession:
         return self._session.step
 
     @property
-    def joins_members(self) -> bool:
-        """Whether other workers were already training when this one started. Read this before the training loop.
+    def comes_later(self) -> bool:
+        """Whether this worker joins or resumes a training that has begun. Read this before the training loop.
 
         :attr:`step` cannot tell that. It is 0 until the leader has reported the end of the job's first step, although
         a worker that arrives in that time gets the state of a later step.
         """
-        return self._session.joins_members
+        return bool(self.step) or self._session.joins_members
 
     @property
     def device(self) -> torch.device:
