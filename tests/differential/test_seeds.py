@@ -91,3 +91,12 @@ def test_the_differential_test_finds_a_deliberately_reintroduced_bug(mutant, tmp
     verdict = examine(replace(cases.draw(seed), mutant=mutant), tmp_path, [mode])
     subjects = [failure.split(": ")[1] for failure in verdict.failures]
     assert subjects[:1] == [subject], verdict  # other samples or weights would come first, and change most files
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["accelerate", "lightning"])
+def test_loaders_with_persistent_workers_shuffle_as_under_plain_python(kind, tmp_path):
+    idioms = [cases.IDIOMS[f"{kind}_persistent_workers"]]
+    case = cases.Case(kind, idioms, kill=cases.Point("w0", "step", 7), stop=cases.Point("w0", "step", 6))
+    verdict = examine(case, tmp_path, [KILLED, RESUMED])
+    assert verdict.outcome == EQUAL, verdict

@@ -4,6 +4,7 @@ Any worker can compute that order for any epoch.
 """
 
 import functools
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -45,6 +46,7 @@ class EpochOrder:
         generators: The global generators when that epoch begins. By default they are taken as they are now.
         own_generators: The generators of the samplers themselves.
         other_loops: A function that returns how many loops over other loaders have begun before a given epoch.
+        keeps_workers: Whether the loader has persistent worker processes, so that only its first loop draws a seed.
     """
 
     def __init__(
@@ -56,6 +58,7 @@ class EpochOrder:
         generators: Generators | None = None,
         own_generators: OwnGenerators | None = None,
         other_loops: Callable[[int], int] = lambda epoch: 0,
+        keeps_workers: bool = False,
     ) -> None:
         self.batch_sampler = batch_sampler
         self._generator = generator
@@ -63,6 +66,7 @@ class EpochOrder:
         self._generators = generators or Generators.now()
         self._own_generators = own_generators or OwnGenerators({})
         self._epoch = first - 1
+        self._last_seeded_epoch = first if keeps_workers else math.inf
         self._loops = 0
         self._batches: list[Any] = []
         self.limit: int | None = None  # the most batches that are needed of a sampler without a length
@@ -92,7 +96,8 @@ class EpochOrder:
             _draw_seed(None)
 
     def _draw(self, *, needed: bool) -> list[Any]:
-        _draw_seed(self._generator)
+        if self._epoch <= self._last_seeded_epoch:
+            _draw_seed(self._generator)
         parts = sampler_chain(self.batch_sampler)
         for part in parts:
             if callable(set_epoch := getattr(part, "set_epoch", None)):

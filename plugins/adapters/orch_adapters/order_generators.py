@@ -9,6 +9,7 @@ applies, and a checkpoint without these states resumes with the script's own.
 """
 
 import base64
+import functools
 import json
 import random
 import sys
@@ -24,7 +25,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from orch_adapters.batch_order import follows_from_epoch, sampler_chain
 from orch_adapters.own_generators import KeptGenerators, OwnGenerators
-from orch_runtime.api.training import AdapterSession, Generators, Run
+from orch_runtime.api.training import AdapterSession, Generators, Run, adapter_session
 from orch_runtime.api.variables import GeneratorState
 
 DECISION = "the generators of the data's order"
@@ -67,6 +68,17 @@ def agree_on_order(
         run.keep(order=KeptGenerators(progress))
         session.prepared.internal.add("keep(order)")
     return [{"generators": start, "own_generators": generators} for generators in progress]
+
+
+def keeps_workers(loader: Any) -> bool:
+    """Return whether only the first loop over `loader` draws a seed for its processes, which shifts later shuffles."""
+    return bool(getattr(loader, "persistent_workers", False)) and knows_persistence(adapter_session())
+
+
+@functools.lru_cache(maxsize=1)
+def knows_persistence(session: AdapterSession) -> bool:
+    """Return False for a job that began before release 0.2.0. It keeps its order, in which every loop draws a seed."""
+    return session.decisions.decide_at_first_start("persistent loaders", True, earlier=False)
 
 
 def record(generator: Any) -> Recorded:

@@ -42,7 +42,7 @@ from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
 from orch_adapters.notices import Notices
-from orch_adapters.order_generators import agree_on_order
+from orch_adapters.order_generators import agree_on_order, keeps_workers, knows_persistence
 from orch_adapters.outcome_exchange import OutcomeExchange
 from orch_adapters.outcome_merger import THE_LOSS, OutcomeMerger
 from orch_adapters.process_count import check_shards, of_command
@@ -160,6 +160,7 @@ class Training:
         self.reports = MissedReports(self.session, self.state)
         self._indirect_state = IndirectState(self.objects)
         self.main_statements = MainStatements(self.session, self.objects, self.state)
+        knows_persistence(self.session)  # before the first checkpoint, which must have the answer
         self.histories = LostHistories(self.session, self.objects)
         self.collectives = Collectives(self.session)
         self.count: Callable[[Any], Mapping[str, float]] = count_tokens
@@ -226,6 +227,7 @@ class Training:
         if self.session.is_in_setup:
             [order] = agree_on_order(self.session, self.run, [loader], Generators.now(), is_plain=options["is_plain"])
             options |= order
+        options.setdefault("keeps_workers", keeps_workers(loader))
         micro_batch_loader = make_loader(self.session, loader, accumulation, self.ranks, **options)
         micro_batch_loader.decide = self.trials.decide
         self.idle_warning.allows_per_worker_batches &= can_serve_ranks(loader, is_plain=options["is_plain"])

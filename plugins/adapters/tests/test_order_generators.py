@@ -5,7 +5,7 @@ import random
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from orch_adapters.batch_order import EpochOrder
 from orch_adapters.order_generators import has_same_seed, record
@@ -53,3 +53,13 @@ def test_a_checkpoint_does_not_undo_the_new_seed_of_a_loaders_generator():
     _, edited_own, edited = loader(seed=1)
     edited_own.load(own.state())
     assert edited.of(2) == loader(seed=1)[2].of(2)
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+def test_every_epoch_has_the_order_of_a_loader_with_worker_processes(is_persistent):
+    plain = DataLoader(
+        range(20), 5, shuffle=True, num_workers=1, persistent_workers=is_persistent, multiprocessing_context="fork"
+    )
+    order = EpochOrder(plain.batch_sampler, keeps_workers=is_persistent)
+    expected = [[batch.tolist() for batch in plain] for _ in range(3)]
+    assert [order.of(epoch) for epoch in range(3)] == expected

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import StandsIn, Training, as_data_loader, is_from_earlier_release
+from orch_adapters import StandsIn, Training, as_data_loader, is_from_earlier_release, keeps_workers
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_integration_lightning import device_batches
 from orch_integration_lightning.placeholder import REMEDY, MicroBatch, Placeholder
@@ -74,6 +74,7 @@ class TrainBatches(StandsIn):
             else None,
             size_factor=devices,
             other_loops=functools.partial(_validations, trainer),
+            keeps_workers=_keeps_workers(trainer, loader),
         )
         self.are_real = bool(why_whole)
         if why_whole:
@@ -232,8 +233,8 @@ class JobEpochs:
             job_epochs = training.epochs(most, start=start, samples_read=read)
             batches.given = done
         self._epochs = job_epochs
-        self._first = next(self._epochs, None)
         comes_later = training.session.comes_later
+        self._first = next(self._epochs, None)
         self.is_over = False
         if self._first is not None and (comes_later or training.run.step):
             epoch.ready = epoch.started = epoch.processed = epoch.completed = self._first
@@ -251,8 +252,12 @@ class JobEpochs:
         self._epochs.close()
 
 
+def _keeps_workers(trainer: Any, loader: Any) -> bool:
+    return keeps_workers(loader) and not trainer.reload_dataloaders_every_n_epochs
+
+
 def _validations(trainer: Any, epoch: int) -> int:
-    """Return how many loops over a validation loader the Trainer starts before `epoch`."""
+    """Return how many loops over a validation loader draw a seed before `epoch`, not counting the sanity check."""
     loader = trainer.fit_loop.epoch_loop.val_loop._combined_loader
     length = trainer.strategy.batches.micro_batches
     if not trainer.enable_validation or loader is None:
@@ -263,4 +268,5 @@ def _validations(trainer: Any, epoch: int) -> int:
         between = max(1, int(length * interval))
     every = trainer.check_val_every_n_epoch
     times = epoch * length // between if every is None else epoch // every * (length // between)
-    return int(times) * len(loader.flattened)
+    first_only = 0 if trainer.num_sanity_val_steps else min(times, 1)
+    return int(sum(first_only if _keeps_workers(trainer, one) else times for one in loader.flattened))

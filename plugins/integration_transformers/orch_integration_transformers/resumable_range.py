@@ -179,6 +179,7 @@ class OtherLoops:
     """A count of the loops over loaders that do not train. Each draws a seed, which changes later shuffling."""
 
     def __init__(self) -> None:
+        self._persistent: set[int] = set()  # the loaders whose processes have their seed, by number
         self.begin(0)
 
     def begin(self, first: int, counted: int = 0) -> None:
@@ -188,8 +189,11 @@ class OtherLoops:
         self._epoch = first - 1  # the last one that has begun
         self._rates: dict[int, int] = {}  # loops per epoch, keyed by the epoch from which that number applies
 
-    def count(self) -> None:
-        self.counted += 1
+    def count(self, persistent: int | None = None) -> None:
+        """Count a loop. `persistent` is the number of its loader if that keeps its processes, and so draws once."""
+        self.counted += persistent not in self._persistent
+        if persistent is not None:
+            self._persistent.add(persistent)
 
     def begin_epoch(self, epoch: int) -> None:
         if epoch > self._epoch:
@@ -202,12 +206,13 @@ class OtherLoops:
         starts = [start for start in self._rates if start <= epoch]
         return sum(self._rates[start] * (stop - start) for start, stop in pairwise([*starts, epoch + 1]))
 
-    def state(self) -> tuple[int, int, dict[int, int]]:
-        return self.counted, self._epoch, dict(self._rates)
+    def state(self) -> tuple[Any, ...]:
+        return self.counted, self._epoch, dict(self._rates), *sorted(self._persistent)
 
     def load(self, state: Any, usual: int) -> None:
         """Restore the counts that `state()` returned.
 
         Older checkpoints (commit 566e0ff) have none. Then `usual` loops are assumed in each epoch.
         """
-        self.counted, self._epoch, self._rates = state or (0, sys.maxsize, {self._first + 1: usual})
+        self.counted, self._epoch, self._rates, *persistent = state or (0, sys.maxsize, {self._first + 1: usual})
+        self._persistent = {*persistent}
