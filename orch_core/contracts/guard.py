@@ -182,5 +182,5 @@ def format_steps(ranges: Iterable[Sequence[int]]) -> str:
 
 
 def _mean(weighted: Sequence[tuple[float, float]]) -> float | None:
-    total = sum(weight for _, weight in weighted)
-    return sum(value * weight for value, weight in weighted) / total if total else None
+    total = sum([weight for _, weight in weighted])
+    return sum([value * weight for value, weight in weighted]) / total if total else None

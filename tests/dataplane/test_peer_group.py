@@ -10,7 +10,7 @@ import torch
 from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_core.network import tls
 from orch_runtime.dataplane.wire.link_ends import Link
-from orch_runtime.dataplane.wire.peer_group import Blob, LinkLost, PeerGroup
+from orch_runtime.dataplane.wire.peer_group import OFFERED_FROM, Blob, LinkLost, PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, UnexpectedFrame, bytes_of
 from orch_runtime.dataplane.wire.tree_exchange import all_gather_messages
 from orch_testing.sync import connect, side_by_side
@@ -62,7 +62,7 @@ def test_an_all_to_all_exchange_larger_than_the_socket_buffers_completes(
 class TestPeersOnTheSameHost:
     """Members on one host tell each other where large values are."""
 
-    size = 3 * 64 * 1024 + 1
+    size = OFFERED_FROM + 1
 
     def meet(self, pair: list[PeerGroup]) -> None:
         """Each learns from the other's first frame that it can read its memory."""

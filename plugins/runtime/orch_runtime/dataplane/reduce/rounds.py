@@ -209,6 +209,7 @@ class Round:
         self._is_small = may_use_tree and operation.size * self._dtype.itemsize * neighbours <= SMALL_BYTES
         if out is None and call.spare is not None and not self._is_small:
             out = call.spare[: operation.size]  # a chunk's sum exists only after all of its partial sums were read
+        self._owns_small_sum = self._is_small and out is None
         self._sum = empty(operation.size, self._dtype) if out is None else out
         self._chunks = self._all_chunks() if chunks is None else chunks
         self._waiting: dict[int, int] = {}  # by unfinished chunk: the number of members whose partials are missing
@@ -259,7 +260,10 @@ class Round:
             self._send(Kind.PARTIALS, chunk, [piece for subtree in sorted(values) for piece in values[subtree]], to)
 
     def _fill_partials(self, member: int, held: Sequence[Subtree], chunk: Chunk, header: Header) -> Fill:
-        parts = [empty(chunk.stop - chunk.start, self._call.dtype_of(subtree)) for subtree in held]
+        if self._is_only_addend(held, chunk):
+            parts = [self._sum]
+        else:
+            parts = [empty(chunk.stop - chunk.start, self._call.dtype_of(subtree)) for subtree in held]
         views = [*map(bytes_of, parts)]
         self._check(member, header, sum(map(len, views)))
         yield views
@@ -267,6 +271,12 @@ class Round:
         self._waiting[chunk.number] -= 1
         if not self._waiting[chunk.number]:
             self._add_up(chunk)
+
+    def _is_only_addend(self, held: Sequence[Subtree], chunk: Chunk) -> bool:
+        """Return whether a peer's partial sums `held` may arrive in the result's memory, which saves an allocation."""
+        route = chunk.route
+        is_one_addition = len(held) == len(route.inputs) == len(route.additions) == 1 and route.up is None
+        return is_one_addition and self._owns_small_sum and self._call.weights is None
 
     def _add_up(self, chunk: Chunk) -> None:
         """Add the members' partial sums for one chunk of the tensor, and forward the result. All must have arrived.

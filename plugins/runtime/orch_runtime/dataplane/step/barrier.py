@@ -81,7 +81,7 @@ EMPTY_PART = BarrierPart()
 
 def uncovered(parts: Sequence[BarrierPart], shards: int) -> tuple[int, ...]:
     """Return the shards that were not computed by exactly one member. The result is empty unless orch has a bug."""
-    computed = sorted(shard for part in parts for shard in part.shards)
+    computed = sorted([shard for part in parts for shard in part.shards])
     if computed == [*range(shards)]:
         return ()
     times = Counter(computed)

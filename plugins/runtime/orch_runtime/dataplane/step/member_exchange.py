@@ -145,7 +145,7 @@ class MemberExchange:
             messages = all_gather_messages(
                 group, kind, step.step, own_message, lambda: failpoints.reach("barrier-sent", step.step)
             )
-            parts += (barrier.unpack(message) for message in messages if message != own_message)
+            parts += [barrier.unpack(message) for message in messages if message != own_message]
         parts.sort(key=lambda part: part.member)
         if wrong := barrier.uncovered(parts, self._buckets.shards):
             raise StrategyError(

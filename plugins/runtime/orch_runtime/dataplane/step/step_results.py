@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import reduce
-from operator import add, itemgetter, or_
+from operator import add, attrgetter, itemgetter, or_
 from typing import Any
 
 from torch import Tensor
@@ -31,6 +31,11 @@ from orch_runtime.protocol.worker.lineage import Stamp
 VERSION = 3
 SYNC_PREFIX = "sync/"  # of the names that a strategy logs, which must not replace those of the script
 
+_INEXACT = attrgetter("inexact")
+_NUMBER = attrgetter("number")
+_STOP = attrgetter("stop")
+_WEIGHED = attrgetter("weighed")
+
 
 @dataclass(frozen=True, slots=True)
 class Difference:
@@ -44,7 +49,8 @@ class Difference:
 class Decision:
     """The reports that all members have exchanged at the end of a step, and the values derived from them.
 
-    Every member has the same reports (`parts`), so all of them take the same decisions.
+    Every member has the same reports (`parts`), so all of them take the same decisions. Every step reads most of the
+    properties, so they avoid generators, which cost several times as much as a short list or `map`.
     """
 
     step: Step
@@ -68,7 +74,7 @@ class Decision:
         coverage = {shard: factors for part in self.parts for shard, factors in part.coverage.items()}
         sums: dict[str, dict[Subtree, float]] = {}
         weights: dict[str, dict[Shard, float]] = {}
-        for shard, values in sorted((item for part in self.parts for item in part.logged.items()), key=itemgetter(0)):
+        for shard, values in sorted([item for part in self.parts for item in part.logged.items()], key=itemgetter(0)):
             for name, value in values.items():
                 weight = counts[shard][name] if shard in counts else shares.get(shard, 1.0)
                 if shard in coverage:
@@ -95,7 +101,7 @@ class Decision:
     @property
     def correction(self) -> float:
         """The factor that normalizes the mean gradient by the weights given to ``run.weigh``; 1 if none were given."""
-        if not any(part.weighed for part in self.parts):
+        if not any(map(_WEIGHED, self.parts)):
             return 1.0
         weights = {
             shard: Weight(part.shares.get(shard, 1.0), part.weighed) for part in self.parts for shard in part.shards
@@ -105,16 +111,16 @@ class Decision:
     @property
     def presence(self) -> int:
         """A bit mask in which bit i is set if parameter i had a dense gradient in any shard."""
-        return reduce(or_, (part.presence for part in self.parts), 0)
+        return reduce(or_, [part.presence for part in self.parts], 0)
 
     @property
     def sparse_presence(self) -> int:
         """A bit mask in which bit i is set if parameter i had a sparse gradient in any shard."""
-        return reduce(or_, (1 << position for part in self.parts for position in part.sparse), 0)
+        return reduce(or_, [1 << position for part in self.parts for position in part.sparse], 0)
 
     @property
     def stop(self) -> bool:
-        return any(part.stop for part in self.parts)
+        return any(map(_STOP, self.parts))
 
     @property
     def interrupts(self) -> bool:
@@ -124,7 +130,7 @@ class Decision:
     @property
     def reset(self) -> tuple[Shard, ...]:
         """The shards whose per-shard state in the sync strategy, such as compression residuals, has been lost."""
-        return tuple(sorted(shard for part in self.parts for shard in part.reset))
+        return tuple(sorted([shard for part in self.parts for shard in part.reset]))
 
     @property
     def difference(self) -> Difference | None:
@@ -150,22 +156,22 @@ class Decision:
 
         Different hardware rounds differently, so members use these labels to decide whose states must be bitwise equal.
         """
-        return tuple(part.stamp for part in self.parts)
+        return tuple([part.stamp for part in self.parts])
 
     @property
     def costs(self) -> tuple[int, ...]:
         """The duration of one pass on each member, in microseconds; 0 if unknown."""
-        return tuple(part.pass_us for part in self.parts)
+        return tuple([part.pass_us for part in self.parts])
 
     @property
     def resharding(self) -> Resharding:
         """The newest request to change the number of shards that has reached all members."""
-        return min((part.resharding for part in self.parts), key=lambda resharding: resharding.number)
+        return min([part.resharding for part in self.parts], key=_NUMBER)
 
     @property
     def saves(self) -> int:
         """The sequence number of the newest request for a checkpoint that every member is ready to carry out."""
-        return min(part.saves for part in self.parts)
+        return min([part.saves for part in self.parts])
 
     @property
     def data_checksum(self) -> int:
@@ -189,12 +195,12 @@ class Decision:
 
         For example, the sync strategy may have lost state. The model's weights then depend on which workers took part.
         """
-        return next((part.inexact for part in self.parts if part.inexact), STATE_LOST if self.reset else "")
+        return next(filter(None, map(_INEXACT, self.parts)), STATE_LOST if self.reset else "")
 
     @property
     def strays(self) -> tuple[int, ...]:
         """The indices of the members that are at another point of the training loop than the first member."""
-        return tuple(part.member for part in self.parts if part.cursor != self.parts[0].cursor)
+        return tuple([part.member for part in self.parts[1:] if part.cursor != self.parts[0].cursor])
 
     def encode(self) -> Blob:
         """Serialize the members' end-of-step reports. Every member gets the same bytes."""

@@ -52,7 +52,7 @@ class StepRounds:
 
     def mean_gradients(self) -> tuple[Tensor, ...]:
         """Return the mean gradient of each bucket, once all rounds have ended."""
-        return tuple(gradient for step in self.counted for gradient in step.gradients())
+        return tuple([gradient for step in self.counted for gradient in step.gradients()])
 
     def begin(self, step: Step, global_step: GlobalStep, *, sums: bool = True, layout: Layout | None = None) -> None:
         """Discard all rounds, and create the main rounds of `step`. Without `sums`, the step has only a barrier.
@@ -112,7 +112,7 @@ class StepRounds:
         This covers the gradient buckets that need a plain mean, and not those for which a plugin's `reduce` runs.
         """
         # The order of additions is fixed, so shards that are not neighbours in it need a partial sum each.
-        has_several_sums = len(maximal({*step.contributions, shard}, self._buckets.shards)) > 1
+        has_several_sums = step.contributions and len(maximal({*step.contributions, shard}, self._buckets.shards)) > 1
         offloads = has_several_sums and self._exchange.must_save_memory()
         for mean in step.means:
             value = mean.value_of(shard, self._buckets.layout, grads, weight.factor)

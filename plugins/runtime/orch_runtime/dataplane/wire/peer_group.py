@@ -24,6 +24,7 @@ import select
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
 
 from torch import Tensor
@@ -60,7 +61,8 @@ OFFERED = (
     Kind.UPDATE,
     Kind.GATHERED,
 )  # kinds that a peer may read from this process's memory: unchanged until the step's barrier
-OFFERED_FROM = 64 * 1024  # bytes
+_SENT = attrgetter("sent")
+OFFERED_FROM = 256 * 1024  # bytes; a smaller payload is cheaper to send than to describe and fetch
 BLOB_LIMIT = 1 << 40  # bytes of a blob's tensors, where the caller sets no lower limit
 
 type End = Sender | Receiver | CallbackQueue
@@ -165,7 +167,7 @@ class PeerGroup:
 
     @property
     def bytes_sent(self) -> int:
-        return sum(sender.sent for sender in self.ends.senders.values())
+        return sum(map(_SENT, self.ends.senders.values()))
 
     def take_waits(self) -> list[tuple[int, int]]:
         """Return the periods since the last call during which this member was idle, waiting for other members.

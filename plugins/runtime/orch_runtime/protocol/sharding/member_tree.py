@@ -30,7 +30,7 @@ class MemberTree:
 
     def other_roots(self, member: int) -> tuple[int, ...]:
         """Return the other top-level members (roots) of the tree if `member` is a root, or else an empty tuple."""
-        return tuple(root for root in self.roots if root != member) if self.parents[member] is None else ()
+        return tuple([root for root in self.roots if root != member]) if self.parents[member] is None else ()
 
     def neighbours(self, member: int) -> tuple[int, ...]:
         """Return the members with which `member` exchanges messages directly."""

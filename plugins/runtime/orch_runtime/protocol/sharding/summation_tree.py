@@ -27,14 +27,17 @@ class Addition(NamedTuple):
     subtree: Subtree
 
 
+@functools.cache
 def leaf(index: int) -> Subtree:
     return Subtree(index, index + 1)
 
 
+@functools.cache
 def root(leaves: int) -> Subtree:
     return Subtree(0, leaves)
 
 
+@functools.cache
 def split(subtree: Subtree) -> tuple[Subtree, Subtree]:
     """Return the two children of a subtree. Raises ValueError for a leaf."""
     size = subtree.hi - subtree.lo

@@ -3,6 +3,7 @@
 PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in each.
 """
 
+import functools
 from collections.abc import Iterable
 from typing import Any
 
@@ -145,7 +146,13 @@ def _precision() -> str:
 def kind() -> str | None:
     """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
     device = torch.accelerator.current_accelerator()
-    return None if device is None else device.type
+    return None if device is None else _type_of(device)
+
+
+@functools.cache
+def _type_of(device: torch.device) -> str:
+    """Return the type of `device`. PyTorch formats it anew on each read, and every step asks twice."""
+    return device.type
 
 
 def _module(*, early: bool = False) -> Any:

@@ -12,7 +12,8 @@ import sys
 from types import FrameType
 
 _FOR_ITER = dis.opmap["FOR_ITER"]
-_OURS = frozenset(f"orch_runtime.worker{name}" for name in ("", ".fork_server", ".loops", ".user_code"))
+_LOOPS = "orch_runtime.worker.loops"
+_SCRIPT_LOADER = "orch_runtime.worker.user_code"  # its frame lies just outside the script's
 _POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
 
 
@@ -20,8 +21,10 @@ def release_at_loop_heads() -> None:
     """Release the overwritten values of all callers that are fetching the next item of a `for` loop."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and _KEPT_AT is not None:
-        is_ours = frame.f_globals.get("__package__") in _OURS  # each read of `f_code` calls the audit hooks
-        if not is_ours and frame.f_code.co_code[frame.f_lasti] == _FOR_ITER:
+        if (package := frame.f_globals.get("__package__")) == _SCRIPT_LOADER:
+            return
+        # Each read of `f_code` calls the audit hooks, so orch's own frames are skipped first.
+        if package != _LOOPS and frame.f_code.co_code[frame.f_lasti] == _FOR_ITER:
             field = _pointer(frame, _KEPT_AT)
             if (kept := field.value) is not None:
                 field.value = None

@@ -28,6 +28,7 @@ from orch_runtime.local import known_secrets
 from orch_runtime.local.own_code import PREFIX, is_installed_file
 from orch_runtime.local.setup_files import LIVE, TRAINED, WRITTEN, SetupFiles, SetupOrders, differs
 from orch_runtime.patch_registry import Patch
+from orch_runtime.worker.internals import audit_events
 
 OPEN = Patch(
     "{builtins,io}.open",
@@ -183,7 +184,7 @@ def install(orders: SetupOrders, root: str, args: Sequence[str]) -> None:
     with suppress(OSError):  # reported for each file
         folder.mkdir(mode=0o700, exist_ok=True)
     _reads = PinnedReads(SetupFiles(folder), orders, root, args)
-    AUDIT.hook(sys.addaudithook, _audit)
+    audit_events.listen(AUDIT, EVENTS, _audit)
     if orders.only_modules:
         return
     pinned_open = _PinnedOpen(builtins.open)
@@ -244,9 +245,9 @@ class _PinnedOpen:
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if event in EVENTS and _reads is not None:  # keep this function short: even `id()` calls it
+    if _reads is not None:
         with suppress(OSError, ValueError):
-            _observe(_reads, event, args, sys._getframe().f_back)
+            _observe(_reads, event, args, sys._getframe(1).f_back)  # the caller of the hook
 
 
 def _observe(reads: PinnedReads, event: str, args: tuple[Any, ...], frame: FrameType | None) -> None:

@@ -201,7 +201,7 @@ class LoopSite:
 def dtypes_of(places: Mapping[str, Place]) -> dict[str, str]:
     """Return the names of the types of the results that an outcome has as Python numbers."""
     return {
-        name: _type_name(place.value)
+        name: _type_name(place.value.dtype)
         for name, place in places.items()
         if _is_number(place.value) and not place.is_only_measured
     }
@@ -248,11 +248,12 @@ def _size_of(value: Any) -> int | None:
 
 
 def _shape_of(value: Any) -> dict[str, Any]:
-    return {SHAPE: {"sizes": [*value.shape], "dtype": _type_name(value)} if isinstance(value, Tensor) else None}
+    return {SHAPE: {"sizes": [*value.shape], "dtype": _type_name(value.dtype)} if isinstance(value, Tensor) else None}
 
 
-def _type_name(tensor: Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
+@functools.cache
+def _type_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
 
 
 def _is_number(value: Any) -> bool:

@@ -5,7 +5,6 @@ MessagePack, and only the others, such as tensors and tuples, take the slower wa
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -13,6 +12,7 @@ import torch
 from msgspec.msgpack import Ext
 from torch import Tensor
 
+from orch_runtime.worker.loops.loop_site import SHAPE
 from orch_runtime.worker.state.carried_values import from_pieces, pieces_of
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.variables.object_blueprints import Blueprint
@@ -21,8 +21,7 @@ from orch_runtime.worker.variables.variable_table import Path
 _FRAME = msgspec.msgpack.Decoder(tuple[msgspec.Raw, bytearray])  # the plain values, and the others
 
 
-@dataclass(slots=True)
-class ShardMessage:
+class ShardMessage(msgspec.Struct):
     """The message that a shard's pass sends to all workers at the end of the step. Most passes send nothing.
 
     Attributes:
@@ -38,36 +37,39 @@ class ShardMessage:
         is_due: Whether the next step should have a trial.
     """
 
-    parts: list[Outcome] = field(default_factory=list)
-    dtypes: Mapping[str, str] = field(default_factory=dict)
-    created: Mapping[Path, Blueprint] = field(default_factory=dict)
-    starts: dict[str, float] = field(default_factory=dict)
-    evidence: dict[str, Any] = field(default_factory=dict)
+    parts: list[Outcome] = []
+    dtypes: Mapping[str, str] = {}
+    created: Mapping[Path, Blueprint] = {}
+    starts: dict[str, float] = {}
+    evidence: dict[str, Any] = {}
     weighting: int = 0
     has_trial: bool = False
-    rules: dict[str, list[str]] = field(default_factory=dict)
+    rules: dict[str, list[str]] = {}
     graph: int = 0
     is_due: bool = False
 
+    def has_findings(self) -> bool:
+        """Return whether the message changes what is known about its loop."""
+        return bool(self.weighting or self.has_trial or self.graph or self.is_due)
+
     def pack(self) -> bytes:
         """Return the message as bytes, which are empty if it says nothing."""
-        values = {name: value for name in self.__slots__ if (value := getattr(self, name))}
-        if not values:
+        if not any(fields := msgspec.structs.astuple(self)):
             return b""
         others: dict[str, Any] = {}
-        plain = {name: _with_references(value, others) for name, value in values.items() if name != "parts"}
-        plain["parts"] = [
+        parts = [
             (_with_references(dict(part.results), others), _with_references(part.changes, others), part.counts)
             for part in self.parts
         ]
-        return msgspec.msgpack.encode((plain, b"".join(pieces_of(others)) if others else b""))
+        plain = [_with_references(value, others) if value else value for value in fields[1:]]
+        return msgspec.msgpack.encode(((parts, plain), b"".join(pieces_of(others)) if others else b""))
 
     @classmethod
     def unpack(cls, packed: bytes, device: torch.device) -> ShardMessage:
         plain, rest = _FRAME.decode(packed)
         others = from_pieces(memoryview(rest), Tensor.clone, device) if rest else {}
-        values = msgspec.msgpack.decode(plain, ext_hook=lambda _, name: others[str(name, "ascii")])
-        return cls([Outcome(None, *row) for row in values.pop("parts")], **values)
+        parts, fields = msgspec.msgpack.decode(plain, ext_hook=lambda _, name: others[str(name, "ascii")])
+        return cls([Outcome(None, *row) for row in parts], *fields)
 
 
 def _with_references(value: Any, others: dict[str, Any]) -> Any:
@@ -75,6 +77,8 @@ def _with_references(value: Any, others: dict[str, Any]) -> Any:
     kind = type(value)
     if kind is list:
         return [item if type(item) is float else _with_references(item, others) for item in value]
+    if kind is dict and SHAPE in value:
+        return value
     if kind is dict and all(map(_is_plain_text, value)):
         return {key: item if type(item) is float else _with_references(item, others) for key, item in value.items()}
     if kind in (float, bool) or value is None or _is_plain_text(value) or (kind is int and value.bit_length() < 64):

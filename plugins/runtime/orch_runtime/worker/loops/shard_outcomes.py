@@ -98,16 +98,17 @@ class Merger:
     def _merged(self, rules: value_merger.Rules, parts: Parts) -> Any:
         if not any(map(is_shape, parts.values)):
             return value_merger.merged(parts, rules, self._otherwise)
-        if not all(is_shape(value) and value[SHAPE] for value in parts.values):
+        shapes: list[Any] = [value[SHAPE] if is_shape(value) else None for value in parts.values]
+        if not all(shapes):
             return self._stand_in(UNSENT, parts.name)
-        sizes = [value[SHAPE]["sizes"] for value in parts.values]
+        sizes = [shape["sizes"] for shape in shapes]
 
-        def merged_sizes() -> Any:
+        def stand_in() -> Unmerged:
             of_sizes = Parts(f"{parts.name}[{SHAPE!r}]['sizes']", sizes, None, parts.counts)
-            return value_merger.merged(of_sizes, rules, self._otherwise)
+            whole = value_merger.merged(of_sizes, rules, self._otherwise)
+            return self._unsent(parts.name, {**shapes[0], "sizes": whole})
 
-        shape = self._evidence.about_shapes(("merged", parts.name, *map(tuple, sizes)), merged_sizes)
-        return self._unsent(parts.name, {**parts.values[0][SHAPE], "sizes": shape})
+        return self._evidence.about_shapes(("merged", parts.name, shapes[0]["dtype"], *map(tuple, sizes)), stand_in)
 
     def _otherwise(self, parts: Parts) -> Any:
         """Return the value that no verified rule merges."""
@@ -153,8 +154,7 @@ def starts_of(paths: Iterable[Path], start: Snapshot) -> dict[str, float]:
 
     Merging takes all shards to have begun with the same values, but a script may reset a total on one worker only.
     """
-    values = ((shown(path), start.before(path)) for path in paths)
-    return {name: total for name, value in values if (total := _sum_of(value)) is not None}
+    return {shown(path): total for path in paths if (total := _sum_of(start.before(path))) is not None}
 
 
 def differing_starts(starts: Iterable[Mapping[str, float]]) -> set[str]:

@@ -356,7 +356,8 @@ class WholeBatch:
     def received(self) -> dict[Shard, ShardMessage]:
         """Return the messages of the step or evaluation that has just been applied, in the order of the shards."""
         outcomes = self._steps.work.outcomes
-        return {shard: ShardMessage.unpack(outcomes[shard], self.device()) for shard in sorted(outcomes)}
+        device = self.device()
+        return {shard: ShardMessage.unpack(outcomes[shard], device) for shard in sorted(outcomes)}
 
     # ---------------------------------------------------------------- the trial of a shard
 
@@ -364,7 +365,7 @@ class WholeBatch:
         evidence = self._evidence
         if site.replay is None or evidence.further_trials >= FURTHER_TRIALS or loader.is_far:
             return False
-        is_settled = all(self._are_settled(site, outcome, report, evidence, is_sequence=loader.adds_passes))
+        is_settled = self._is_settled(site, outcome, report, evidence, is_sequence=loader.adds_passes)
         is_needed = not is_settled and site.can_replay()
         return (
             any(self._mesh.ranks.gather("the end of a pass's code", is_needed))
@@ -372,22 +373,27 @@ class WholeBatch:
             else is_needed
         )
 
-    def _are_settled(
+    def _is_settled(
         self, site: LoopSite, outcome: Outcome, report: PassReport, evidence: LoopEvidence, *, is_sequence: bool
-    ) -> Iterator[bool]:
-        """Yield for each value of a pass whether `evidence` shows how to merge it."""
+    ) -> bool:
+        """Return whether `evidence` shows how to merge each value of a pass."""
         rules = evidence.rules(is_sequence=is_sequence)
-        for name, value, before in (
-            named_values(outcome, site.variables.start) if outcome.results or outcome.changes else ()
-        ):
-            is_settled = partial(value_merger.is_settled, name, value, before, rules)
+        has_values = outcome.results or outcome.changes
+        for name, value, before in named_values(outcome, site.variables.start) if has_values else ():
+            if value_merger.has_one_meaning(rules.get(name), is_total=before is not None):
+                continue
+            test = partial(value_merger.is_settled, name, value, before, rules)
             if before is None and is_shape(value) and value[SHAPE]:
-                yield evidence.about_shapes(("settled", name, *value[SHAPE]["sizes"]), is_settled)
-            else:
-                yield is_settled() or value_merger.is_not_finite(value)
+                if not evidence.about_shapes(("settled", name, *value[SHAPE]["sizes"]), test):
+                    return False
+            elif not (test() or value_merger.is_not_finite(value)):
+                return False
         for name, logged in () if is_sequence else report.logged.items():
-            if not value_merger.has_one_meaning(rules.get(label := pass_weights.logged_name(name))):
-                yield not math.isfinite(logged) or value_merger.is_settled(label, float(logged), None, rules)
+            if value_merger.has_one_meaning(rules.get(label := pass_weights.logged_name(name))):
+                continue
+            if math.isfinite(logged) and not value_merger.is_settled(label, float(logged), None, rules):
+                return False
+        return True
 
     def _further_trial(
         self, site: LoopSite, outcome: Outcome, loader: Loader, task: ShardSamples, message: ShardMessage
@@ -410,7 +416,7 @@ class WholeBatch:
             for test in _sequence_tests(experiment, count) if is_sequence else _part_tests(experiment, count):
                 with suppress(Untestable):
                     found = test(found)
-                is_done = all(self._are_settled(site, outcome, report, found, is_sequence=is_sequence))
+                is_done = self._is_settled(site, outcome, report, found, is_sequence=is_sequence)
                 if all(self._mesh.ranks.gather("a shard's trial", is_done)) and not is_sequence:
                     break
         self._guard.check()
@@ -437,7 +443,7 @@ class WholeBatch:
             return lambda places: None
         messages = self.received()
         evidence = self._adopt(site, [*messages.values()], loader)
-        self.findings.has_merged |= any(message.parts for message in messages.values())
+        self.findings.has_merged = self.findings.has_merged or any(message.parts for message in messages.values())
         parts = [
             part
             for shard, size in enumerate(sizes)
@@ -470,7 +476,7 @@ class WholeBatch:
     def _adopt(self, site: LoopSite, messages: Sequence[ShardMessage], loader: Loader) -> LoopEvidence:
         """Add the findings in the shards' `messages` to those of the loop, and return them."""
         evidence = self._known(site)
-        if not any(one.weighting or one.has_trial or one.graph or one.is_due for one in messages):
+        if not any(map(ShardMessage.has_findings, messages)):
             return evidence
         if len({message.weighting for message in messages} - {0}) > 1:
             raise self._guard.wrong(DISAGREEMENT.format(where=site.where))

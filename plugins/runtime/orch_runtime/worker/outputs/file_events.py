@@ -6,7 +6,6 @@ processes are not seen, but the start of a child process is.
 """
 
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ContextDecorator, contextmanager
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from orch_runtime.patch_registry import Patch
+from orch_runtime.worker.internals import audit_events
 
 PATCH = Patch(
     "sys.addaudithook",
@@ -91,7 +91,7 @@ def listening(listener: Callable[[FileEvent], None]) -> Iterator[None]:
     global _is_installed
     if not _is_installed:
         _is_installed = True
-        PATCH.hook(sys.addaudithook, _audit)
+        audit_events.listen(PATCH, _AUDITED, _audit)
         if hasattr(torch.serialization, "_open_zipfile_writer"):
             PATCH.wrap(torch.serialization, "_open_zipfile_writer", _open_for_torch)
         PATCH.set(torch.UntypedStorage, "from_file", staticmethod(partial(_map_file, torch.UntypedStorage.from_file)))
@@ -151,12 +151,7 @@ def _map_file(original: Callable[..., Any], filename: Any, *args: Any, **options
 
 
 def _audit(name: str, args: tuple[Any, ...]) -> None:
-    if name in _AUDITED and _listeners:  # keep this function short: even `id()` calls it
-        _report(name, args)
-
-
-def _report(name: str, args: tuple[Any, ...]) -> None:
-    if not is_observed() or (name == "open" and isinstance(args[0], int)):
+    if not (_listeners and is_observed()) or (name == "open" and isinstance(args[0], int)):
         return
     with unobserved():
         if name in _STARTS_PROCESS:

@@ -258,7 +258,10 @@ class Prepared:
     @property
     def scaler(self) -> torch.amp.GradScaler | None:
         """The script's GradScaler, if it has one that is enabled."""
-        return next((obj for obj in self.others if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled()), None)
+        for obj in self.others:
+            if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
+                return obj
+        return None
 
     @property
     def loss_scale(self) -> float:

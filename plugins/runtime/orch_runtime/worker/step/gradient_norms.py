@@ -31,7 +31,7 @@ class Norms:
         groups: dict[tuple[torch.device, torch.dtype], list[int]] = defaultdict(list)
         for position, tensor in enumerate(tensors):
             if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous():
-                flat = tensor.view(-1)  # BLAS is faster than torch's own kernel
+                flat = tensor if tensor.ndim == 1 else tensor.view(-1)  # BLAS is faster than torch's own kernel
                 self._norms[position] = math.sqrt(flat.dot(flat).item())
             else:
                 groups[tensor.device, tensor.dtype].append(position)
@@ -67,7 +67,7 @@ class SmallGradients:
             [gradient for gradient in compress(gradients, self._is_small) if gradient is not None]
         )
         tensors = gradients if flat is None else [flat, *compress(gradients, self._is_large)]
-        return [*filter(has_norm, (elements(gradient) for gradient in tensors if gradient is not None))]
+        return [*filter(has_norm, [elements(gradient) for gradient in tensors if gradient is not None])]
 
 
 def thinned(gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -100,7 +100,7 @@ def has_norm(tensor: Tensor) -> bool:
 
 
 def sum_of_squares(values: Iterable[float]) -> float:
-    return sum(value * value for value in values)  # `**` raises an error where this overflows
+    return sum([value * value for value in values])  # `**` raises an error where this overflows
 
 
 def _norms(tensors: list[Tensor], dtype: torch.dtype) -> Tensor:

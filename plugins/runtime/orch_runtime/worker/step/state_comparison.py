@@ -109,7 +109,9 @@ class StateComparison:
 
         `digests` lists the hashes of the state after the passes. Returns the indices of those parameters in that list.
         """
-        named = enumerate(zip(self._entries, digests or (), strict=False))
+        if not digests:
+            return ()
+        named = enumerate(zip(self._entries, digests, strict=False))
         return tuple(index for index, (name, digest) in named if self._before_passes.get(name, digest) != digest)
 
     def digests(self, plan: Plan) -> tuple[int, ...] | None:

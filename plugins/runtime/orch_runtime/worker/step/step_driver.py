@@ -142,7 +142,7 @@ class StepDriver:
     @property
     def global_step(self) -> GlobalStep:
         """The number of training steps completed so far."""
-        return self._state.global_step
+        return self.data_position.history.cursor.global_step(self._stepper.loop.next_step)
 
     @property
     def blocks(self) -> BlockTraining | None:

@@ -316,7 +316,8 @@ class StepEnd:
         if self._prepared.leftovers.has_missed:
             self._leave_if_others_have_gradients(results)
         results, ruling = self._judge(results, work, may_compare=may_compare)
-        is_scored = results.saves > self._checkpoints.followed and all(part.is_scored for part in results.parts)
+        requested_saves = results.saves
+        is_scored = requested_saves > self._checkpoints.followed and all(part.is_scored for part in results.parts)
         scored_snapshot = state.snapshot() if is_scored else None
         shards = reducer.state_shards_when_applied
         resharding = self._next_resharding(results)
@@ -365,7 +366,7 @@ class StepEnd:
         self._links.agree()
         self._data_comparison.apply(results)
         if scored_snapshot is not None:
-            self._checkpoints.save_scored(results.saves, ended_in, scored_snapshot)
+            self._checkpoints.save_scored(requested_saves, ended_in, scored_snapshot)
         state.lineage.apply(results.stamps, step, aligns=aligns)
         evaluated = None
         work.gathered = [part.payload for part in results.parts]
@@ -381,7 +382,7 @@ class StepEnd:
             evaluated = work.evaluated = LoggedMeans(results.totals).means
             state.record_evaluation(evaluated)
         state.report_restarted(reducer.apply(results, keep=keep, drops_staged=ruling.drops_staged_state))
-        saves = self._checkpoints.followed if self._guard.holds_checkpoints else results.saves
+        saves = self._checkpoints.followed if self._guard.holds_checkpoints else requested_saves
         self._replaces_missed_save = saves <= self._checkpoints.followed and any(
             part.missed_save for part in results.parts
         )
@@ -480,14 +481,14 @@ class StepEnd:
         self._bridge.applied(means, state.cursor)
         state.history.means = means
         state.history.outer = results.sync_means
-        for warning in state.differing_logs.compare(part.logged_outside for part in results.parts):
+        for warning in state.differing_logs.compare([part.logged_outside for part in results.parts]):
             if self._links.is_first:
                 result_warnings.warn(warning)
         self._checkpoints.measures.step(state.global_step - 1, {} if ruling.skips else means)
         counted = dict.fromkeys(totals, (0.0, 0.0)) if ruling.skips else totals
         state.epoch.totals.add(counted, before.size / results.shards)
         self._gradients.leave_pass()
-        self._prepared.leftovers.apply(part.leftovers for part in results.parts)
+        self._prepared.leftovers.apply([part.leftovers for part in results.parts])
         state.carried.apply(() if ruling.skips and not state.carried.holds_results else reducer.carried(results))
         write = reducer.write_zeros if ruling.skips else reducer.write
         self._gradients.write_mean(lambda parameters, left: write(results, parameters, left, keep=keep))
@@ -513,10 +514,9 @@ class StepEnd:
         If the ``--shards`` option schedules a change for that step, the schedule decides. Otherwise the result is the
         newest setting that all members have received.
         """
-        return (
-            planned_resharding(self._spec.cuts, self._state.cursor, results.step, self._stepper.resharding_number)
-            or results.resharding
-        )
+        cuts = self._spec.cuts
+        planned = cuts and planned_resharding(cuts, self._state.cursor, results.step, self._stepper.resharding_number)
+        return planned or results.resharding
 
     def _report_reassignment(self, results: Decision) -> None:
         if self._stepper.last_step.reassigned:

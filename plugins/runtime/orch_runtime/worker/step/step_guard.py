@@ -25,7 +25,7 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from numbers import Integral
 from typing import Any, NamedTuple, NoReturn
 
@@ -78,8 +78,7 @@ Locate = Callable[[Shard], tuple[Sequence[Any], str]]
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class Ruling:
+class Ruling(msgspec.Struct, frozen=True):
     """The outcome of checking a step for NaN or spikes, such as whether to skip it and what to report."""
 
     record: GuardRecord | None = None  # after the step; None if it stays as it is
@@ -368,13 +367,14 @@ def _report(step: GlobalStep, size: int, results: Decision) -> StepReport:
 
     Their order does not depend on which member has computed which shard.
     """
-    rows = sorted(
+    rows = [
         (shard, share, part.logged.get(shard, {}), part.measured.get(shard, {}))
         for part in results.parts
         for shard in part.shards
         if (share := part.shares.get(shard, 1.0))
-    )
-    total = sum(share for _, share, _, _ in rows)
+    ]
+    rows.sort()
+    total = sum([share for _, share, _, _ in rows])
     shards = []
     for shard, share, logged, measured in rows:
         values = {**logged, **measured}

@@ -9,9 +9,9 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 from torch import Tensor
@@ -36,8 +36,7 @@ _NUMBERS = (int, float, np.number, np.bool_, np.ndarray, Tensor)
 _MISMATCH = (ArithmeticError, LookupError, RuntimeError, TypeError, ValueError)
 
 
-@dataclass(frozen=True, slots=True)
-class Parts:
+class Parts(msgspec.Struct, frozen=True):
     """The values that the parts of a batch have produced for one variable or logged quantity.
 
     `before` is the variable's value before the batch, or None. `counts` has a mapping for each part, which gives its
@@ -196,8 +195,8 @@ def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
         return first
     if not (are_floats or all(_is_real(value) and _shape(value) == _shape(first) for value, _ in counted)):
         raise TypeError("only real numbers of one shape have a mean")
-    total = sum(weight for _, weight in counted)
-    return sum(value * (weight / total) for value, weight in counted)
+    total = sum([weight for _, weight in counted])
+    return sum([value * (weight / total) for value, weight in counted])
 
 
 def is_close(value: Any, other: Any, allowed: float) -> bool:

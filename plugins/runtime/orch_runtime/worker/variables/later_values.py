@@ -42,12 +42,14 @@ class Callers(NamedTuple):
     def of(cls, frame: FrameType, body: Body, *, is_replay: bool) -> Callers:
         """Search the stack from `frame` outwards. In a replay, the body has a frame of its own."""
         helpers: list[FrameType] = []
-        for caller in frame_variables.callers(frame):
+        caller: FrameType | None = frame
+        while caller is not None:
             is_in_loop_module = caller.f_globals is body.frame.f_globals
             if is_in_loop_module and (ITEMS in caller.f_locals if is_replay else caller is body.frame):
                 return cls(caller, helpers)
             if is_in_loop_module or is_own_module(caller.f_globals.get("__name__", "")):
                 helpers.append(caller)
+            caller = caller.f_back
         raise AssertionError("the body of the training loop is not running")
 
 
