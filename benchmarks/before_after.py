@@ -1,9 +1,12 @@
 """Benchmark of this installation of orch against another one, such as that of the last release.
 
-    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,examples}] [--pairs 20] [--widths 1024 16384]
+    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,workloads,examples}] [--pairs 20]
+                                      [--widths 1024 16384]
 
 `steps`: two workers run the README's loop, once without reading the loss and once with a running total. The two
 installations take turns, and each figure is the median of this one's step time divided by the other's.
+
+`workloads`: the same for the models of `throughput.py`, with an ordinary and an explicit loop.
 
 `examples`: both run each example with the same seed. The figures are the least times until the first step, and whether
 the final weights are the same.
@@ -17,17 +20,20 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
 from suspension import process_tree
 from take_turns import Gate
-from throughput import run, started
+from throughput import SCRIPT, WORKLOADS, run, started
 
 HERE = Path(__file__).parent
 OURS = Path(sys.executable).with_name("orch")
 WORKERS = 2
 TURN_S = 0.4
+BATCH = 96
+PARTS = ("steps", "workloads", "examples")
 HANG_S = 300.0
 EXAMPLE_RUNS = 3
 EXAMPLES = {
@@ -46,13 +52,13 @@ def command(orch: Path, *words: object) -> list[str]:
 
 
 @contextmanager
-def waiting(orch: Path, habit: str, width: int) -> Iterator[Gate]:
-    """Start the README's loop, wait for its warm-up, and yield the gate that grants its turns."""
+def waiting(orch: Path, script: Sequence[object]) -> Iterator[Gate]:
+    """Start `script`, which is a path and its arguments, wait for its warm-up, and yield the gate that grants its turns."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         gate = Gate(folder, WORKERS, HANG_S)
         stack.callback(gate.close)
-        words = command(orch, HERE / "workloads" / "readme_loop.py", habit, width, folder)
+        words = command(orch, *script, folder)
         process = stack.enter_context(started(words, folder, ORCH_HOME=name))
         gate.await_warm(lambda: process.poll() is None, partial(process_tree, process.pid))
         yield gate
@@ -61,12 +67,10 @@ def waiting(orch: Path, habit: str, width: int) -> Iterator[Gate]:
             raise RuntimeError(f"{orch} has failed:\n{(folder / 'output').read_text()[-4000:]}")
 
 
-def compare_steps(other: Path, habit: str, width: int, pairs: int) -> dict[str, Any]:
-    with waiting(other, habit, width) as before, waiting(OURS, habit, width) as after:
+def compare_steps(other: Path, script: Sequence[object], pairs: int) -> dict[str, Any]:
+    with waiting(other, script) as before, waiting(OURS, script) as after:
         turns = [[gate.let_run(TURN_S, (before, after)) for gate in (before, after)] for _ in range(pairs)]
     return {
-        "habit": habit,
-        "width": width,
         "step_ms": round(1000 * statistics.median(ours.step_s for _, ours in turns), 2),
         "step": round(statistics.median(ours.step_s / theirs.step_s for theirs, ours in turns), 3),
         "peak_memory": round(turns[-1][1].peak_kib / turns[-1][0].peak_kib, 3),
@@ -94,7 +98,13 @@ def compare_example(other: Path, example: str) -> dict[str, Any]:
 
 def measure(other: Path, only: Sequence[str], widths: Sequence[int], pairs: int) -> Iterator[dict[str, Any]]:
     if "steps" in only:
-        yield from (compare_steps(other, habit, width, pairs) for width in widths for habit in ("silent", "total"))
+        for width, habit in product(widths, ("silent", "total")):
+            script = HERE / "workloads" / "readme_loop.py", habit, width
+            yield {"habit": habit, "width": width} | compare_steps(other, script, pairs)
+    if "workloads" in only:
+        for workload, loop in product(WORKLOADS, ("orch-loader", "orch")):
+            script_of_workload = SCRIPT, loop, workload, BATCH, TURN_S
+            yield {"workload": workload, "loop": loop} | compare_steps(other, script_of_workload, pairs)
     if "examples" in only:
         yield from (compare_example(other, example) for example in EXAMPLES)
 
@@ -102,7 +112,7 @@ def measure(other: Path, only: Sequence[str], widths: Sequence[int], pairs: int)
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("other", type=Path, help="the `orch` command of the other installation")
-    parser.add_argument("--only", nargs="+", choices=["steps", "examples"], default=["steps", "examples"])
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--pairs", type=int, default=20)
     parser.add_argument("--widths", type=int, nargs="+", default=[1024, 16384], help="1024 is the README's")
     options = parser.parse_args()
