@@ -1,11 +1,13 @@
 """Tests of the leader's response to a new main worker which reports that code of the main worker was skipped."""
 
+import json
 from dataclasses import replace
 
 import pytest
 
 from orch_core.contracts.job import JobStatus
 from orch_runtime.messages.status import MissedWork
+from orch_runtime.protocol.leader.decisions import FLAW
 from orch_runtime.protocol.leader.missed_work import REPEATS, REPEATS_WORK, YOUNG_S, respond
 from orch_runtime.protocol.leader.next_cluster_state import command
 from tests.protocol.test_differences import AT_50, AT_100, AT_150, restarted, saved
@@ -131,3 +133,11 @@ def test_a_job_that_could_not_go_back_fails_only_after_its_script_has_ended():
     state = job.dies(A, code=0).dies(B, code=0).decides().cluster_state
     assert (state.status, state.failure.exit_code) == (JobStatus.FAILED, 1)
     assert state.failure.message.startswith(REPEATS_WORK)
+
+
+@pytest.mark.parametrize("main_code", [0, -9], ids=["the main worker ends", "the main worker dies"])
+def test_a_job_with_a_wrong_file_fails_however_its_main_worker_ends(main_code):
+    job = changed(running(A, B), decisions=((f"{FLAW}log.csv has a row twice", json.dumps(A)),))
+    state = finished(job, A, B).dies(A, code=main_code).dies(B, code=0).decides().cluster_state
+    assert state.status is JobStatus.FAILED
+    assert state.failure.message.startswith("log.csv has a row twice")

@@ -142,10 +142,7 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
 
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
     if _active is not None and not process_identity.is_alone() and not is_for_main(frame):
-        # Every worker runs this loop, so their counts stay equal.
-        is_persistent = orch_adapters.keeps_workers(loader)
-        numbers = (number for number, prepared in enumerate(_active._dataloaders) if prepared is loader)
-        _active.loops.epochs.count_other_loop(next(numbers, None) if is_persistent else None)
+        _active.loops.count_other_loop(loader)  # every worker runs this loop, so their counts stay equal
     if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
         _active.warn(
             "len() of a loader was read before an evaluation over it: with --per-worker-batches it gave the batches of "

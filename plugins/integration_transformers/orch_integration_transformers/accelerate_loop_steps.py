@@ -23,6 +23,7 @@ from orch_adapters import (
     agree_on_order,
     decide,
     fingerprints,
+    keeps_workers,
     say,
     scopes_of,
 )
@@ -110,6 +111,15 @@ class CustomLoops:
         if not run.step:
             say(run, f"Accelerate trains on orch: {training.batch_message(0)}; --no-integrations leaves it alone")
         return training
+
+    def count_other_loop(self, loader: Any) -> None:
+        """Count the seed that a loop over `loader`, which does not train, draws from the generator that shuffles.
+
+        Only the loaders from before training have the same number on all workers. A later one counts as new each time.
+        """
+        known = self._accelerator._dataloaders if self.training is None else self._first_loaders
+        number = next((number for number, prepared in enumerate(known) if prepared is loader), None)
+        self.epochs.count_other_loop(number if keeps_workers(loader) else None)
 
     def _leave_files_to_main(self) -> None:
         """End this worker before it writes a file after training, unless it is the main one."""

@@ -92,6 +92,7 @@ class Job:
         self.steps = steps
         self.run = training.run
         self._continues_other = continues_other  # the script resumes from a checkpoint of the Trainer's
+        self.comes_later = bool(self.run.step)
         self._epochs: Generator[int] | None = None
         self.epoch: int | None = None  # the job's current epoch, or None after the last one
         self.has_begun = self.is_writing = self.is_padding = self.is_exhausted = False
@@ -131,6 +132,7 @@ class Job:
         )
         self.training.histories.watch({"model": trainer.model, "callbacks": trainer.callback_handler.callbacks})
         self.training.reports.deliver = self._report
+        self.comes_later = self.training.session.comes_later  # in the loop, it would count this worker itself
         if self._continues_other:  # a worker that joins later does not know how many steps that checkpoint had
             epoch, done = divmod(state.global_step, length_hint(self.loader.steps, state.max_steps) or state.max_steps)
             read = 0 if trainer.args.ignore_data_skip else self.loader.steps.samples_before(epoch, done)
@@ -354,7 +356,7 @@ class OnOrch(Evaluates):
         """Evaluate, except for the `eval_on_start` evaluation on a worker that joins or resumes a training."""
         job = self._orch
         history = self.state.log_history
-        if not job.has_begun and job.training.session.comes_later:
+        if job.comes_later and not job.has_begun:
             return None
         before = len(history)
         metrics = super()._evaluate(*args, **options)

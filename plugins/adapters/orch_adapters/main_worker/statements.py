@@ -328,7 +328,8 @@ class MainStatements:
     @contextmanager
     def keeping_changes(self) -> Iterator[None]:
         """Store the script's variables that the block changes on the main worker, for its replacement."""
-        if not (self.sites and self._session.is_main and self._is_between_steps):
+        # An enclosing statement stores its own changes. Storing some of them early would spoil its replay.
+        if self._variables.is_in_statement or not (self.sites and self._session.is_main and self._is_between_steps):
             yield
             return
         self._variables.take_over(self._recover_variables)
@@ -337,6 +338,7 @@ class MainStatements:
             yield
         finally:
             self._variables.leave_statement()
+        self._journal.write()
 
     def note_discarded_append(self, path: str) -> None:
         """Record that this worker has left an append to `path` to the main worker, which may be dead."""

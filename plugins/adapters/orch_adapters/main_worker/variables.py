@@ -99,6 +99,10 @@ class MainVariables:
             self._note_common(marks)
             self._journal.changed_at = dict([*self._changed_at.items()][:NAMES_KEPT])
 
+    @property
+    def is_in_statement(self) -> bool:
+        return self._depth > 0
+
     def enter_statement(self) -> None:
         if not self._depth:
             self._note_common(self._mark_all())

@@ -461,7 +461,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     elif final_status is JobStatus.FINISHED and main_worker.is_missing(cluster_state, cluster_state.ended):
         can_start = _can_repeat_end(cluster_state, observed, now)
         cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)
-        failure = cluster_state.failure
+        repeats_end = cluster_state.finished is None
+        failure = cluster_state.failure or (None if repeats_end else decisions.final_failure(cluster_state))
     elif final_status is JobStatus.FINISHED:
         failure = decisions.final_failure(cluster_state)
     if failure is not None:

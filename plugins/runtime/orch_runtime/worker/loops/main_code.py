@@ -167,6 +167,9 @@ class MainCode:
         latest = point.step - (point.place == Place.AFTER_BATCHES)
         self._go_back(reached, point.step, self._outputs.main_only_files(unwatched=False), latest)
         progress.freeze(reached)
+        if not self._bridge.fails_at_end:  # the job is being stopped
+            text = f"the main worker's code after step {point.step} is incomplete; a resume runs it again"
+            print(f"orch: {text}", file=sys.stderr, flush=True)
 
     def repeat(self, step: int, subjects: str, *, latest: int) -> None:
         """Return to a checkpoint up to the step `latest`, because an adapter cannot make up for code after `step`."""
@@ -179,9 +182,6 @@ class MainCode:
         self._bridge.tell_now(missed_work=work, activity="waits for the job to return to a checkpoint", paused=True)
         self._bridge.wait_until(lambda: self._bridge.fails_at_end or self._bridge.news.is_stopped)
         self._bridge.clear_activity()
-        if self._bridge.news.is_stopped and not self._bridge.fails_at_end:
-            text = f"the main worker's code after step {step} is incomplete; a resume runs it again"
-            print(f"orch: {text}", file=sys.stderr, flush=True)
 
     def _incomplete_from(self, progress: MainProgress) -> Reached | None:
         """Return the last record of the main worker that has left due code incomplete, or None if there is none."""

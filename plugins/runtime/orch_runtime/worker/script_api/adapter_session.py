@@ -345,6 +345,9 @@ class AdapterSession:
             is_after_code: Whether a checkpoint of `step` itself will do, because only the code's results were lost.
         """
         self._session.loops.context.main_code.repeat(step, subjects, latest=step if is_after_code else step - 1)
+        # The adapter's journal moves on, so only a checkpoint can tell a resumed job about the gap.
+        affected = f", so {subjects} may be wrong" if subjects else ""
+        self.decisions.fail_at_end(f"the main worker's code after step {step} is incomplete{affected}")
 
     def note_trial(self) -> None:
         """Keep the present step out of the advice on speed, because a trial computes some of its samples again."""

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, cast
 
+from orch_core.contracts.errors import LoopError
 from orch_core.timeouts import scaled
 from orch_runtime.local import known_secrets
 from orch_runtime.protocol.checkpoint.manifest_types import DecisionEntries, Manifest, RunMetadata
@@ -24,6 +25,7 @@ SETUP: Final = "setup"  # the key of the decisions in a manifest
 PROGRAM_PREFIX = "@"  # the prefix of decisions that are valid for one version of the code and the arguments in one run
 STATE_PREFIX = "#"  # the prefix of decisions that describe the training state, which every resumed job inherits
 FLAWS_KEPT = 4
+FLAW_DELIVERY_S = 60.0  # enough for an election
 WARNINGS_KEPT = 30  # for the summary; further ones are only printed
 WARNING_LENGTH = 1000
 DELIVERY_S = scaled(5.0)  # the longest wait for the leader to commit a warning
@@ -185,7 +187,8 @@ class Decisions:
     def fail_at_end(self, text: str) -> None:
         """Report the wrong or missing output that `text` describes. The job finishes its training, and then fails.
 
-        A job that resumes from a later checkpoint inherits the error.
+        A job that resumes from a later checkpoint inherits the error. Raises LoopError if no leader records it, because
+        the job could otherwise end with exit code 0.
         """
         name = FLAW + known_secrets.redact(text)[:WARNING_LENGTH]
         if name in self._known:
@@ -196,7 +199,9 @@ class Decisions:
         if sum(known.startswith(FLAW) for known in self._known) < FLAWS_KEPT:
             self.record(name, self._setting.worker)
             if not self._is_local:
-                self._bridge.await_decision(name, DELIVERY_S)
+                self._bridge.await_decision(name, FLAW_DELIVERY_S)
+                if name not in self._bridge.decided:
+                    raise LoopError(name.removeprefix(FLAW))
 
     def for_manifest(self) -> DecisionEntries:
         """Return the values that the workers have agreed on, as checkpoint metadata for a resumed job to inherit."""
