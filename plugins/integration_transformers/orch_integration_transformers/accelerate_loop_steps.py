@@ -222,9 +222,9 @@ class CustomLoops:
         sampler = getattr(loader.batch_sampler, "sampler", None)
         is_ordered = isinstance(sampler, SequentialSampler) or isinstance(loader.dataset, IterableDataset)
         if self._read == (loader, reader.loop, epoch) and not is_ordered:
-            self.training.session.warn(
-                f"the loop at line {reader.loop.lineno} reads its loader several times in an epoch, and gets the "
-                f"batches in one order each time, so the weights may differ: make each pass an epoch"
+            self.training.session.refuse(
+                f"the loop at line {reader.loop.lineno} reads its shuffled loader several times in an epoch, and would "
+                f"get the same order each time: write one loop over all passes, as in `for epoch in range(2 * epochs)`"
             )
         self._read = loader, reader.loop, epoch
         if not self.epochs.are_counted:

@@ -257,9 +257,9 @@ class Steps:
             uses_items = not items or self._test_use_of_items(pieces, items)
             self._assumed_uses.add(uses_items)
             if len(self._assumed_uses) > 1:
-                self._training.session.warn(
+                self._training.session.refuse(
                     "a rank whose first batches had no tokens or a loss of 0 was weighted otherwise than under "
-                    "torchrun, so the weights may differ: to avoid that, start the job with `orch torchrun`"
+                    "torchrun: start the job with `orch torchrun`, or remove such samples"
                 )
         return float(items) if uses_items else None
 

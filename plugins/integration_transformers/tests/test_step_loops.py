@@ -102,6 +102,12 @@ def test_a_resume_is_refused_if_the_loss_reads_an_iterator_whose_position_is_los
     assert ended.summary["failure"]["step"] == 7
 
 
+def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path):
+    summary = alone(tmp_path, "two_passes", code=2).summary
+    assert "reads its shuffled loader several times in an epoch" in summary["failure"]["message"]
+    assert summary["steps"] == 5
+
+
 def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path):
     assert warnings_besides_idle_workers(alone(tmp_path, "first_lines", stop_at=10)) == []
     (warning,) = warnings_besides_idle_workers(ended := alone(tmp_path, "first_lines"))

@@ -151,6 +151,13 @@ def epochs():
         evaluate(epoch)
 
 
+def two_passes():
+    for epoch in range(2):
+        for _ in "ab":
+            for batch in loader:
+                compute(batch, epoch)
+
+
 def second_iterator():
     batches, factors = for_ever(), itertools.cycle([1, 2, 3])
     for step in range(STEPS):
