@@ -53,7 +53,7 @@ def command(orch: Path, *words: object) -> list[str]:
 
 @contextmanager
 def waiting(orch: Path, script: Sequence[object]) -> Iterator[Gate]:
-    """Start `script`, which is a path and its arguments, wait for its warm-up, and yield the gate that grants its turns."""
+    """Start `script` (a path and its arguments), await its warm-up, and yield the gate that grants its turns."""
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         gate = Gate(folder, WORKERS, HANG_S)
