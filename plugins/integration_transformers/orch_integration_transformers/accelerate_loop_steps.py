@@ -8,7 +8,13 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset, SequentialSampler
+from torch.utils.data import (
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from orch_adapters import (
     AccumulatingLoop,
@@ -222,10 +228,12 @@ class CustomLoops:
         sampler = getattr(loader.batch_sampler, "sampler", None)
         is_ordered = isinstance(sampler, SequentialSampler) or isinstance(loader.dataset, IterableDataset)
         if self._read == (loader, reader.loop, epoch) and not is_ordered:
-            self.training.session.refuse(
-                f"the loop at line {reader.loop.lineno} reads its shuffled loader several times in an epoch, and would "
-                f"get the same order each time: write one loop over all passes, as in `for epoch in range(2 * epochs)`"
-            )
+            problem = f"the loop at line {reader.loop.lineno} reads its loader several times in an epoch"
+            remedy = "write one loop over all passes, as in `for epoch in range(2 * epochs)`"
+            if isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler):
+                self.training.session.refuse(f"{problem}, and would get the same shuffled order each time: {remedy}")
+            # Any other sampler may have a fixed order, and then the result is right.
+            self.training.session.warn(f"{problem}, and gets one order each time. If its sampler shuffles, {remedy}")
         self._read = loader, reader.loop, epoch
         if not self.epochs.are_counted:
             self._order["first"] = 0

@@ -104,8 +104,13 @@ def test_a_resume_is_refused_if_the_loss_reads_an_iterator_whose_position_is_los
 
 def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path):
     summary = alone(tmp_path, "two_passes", code=2).summary
-    assert "reads its shuffled loader several times in an epoch" in summary["failure"]["message"]
+    assert "several times in an epoch, and would get the same shuffled order" in summary["failure"]["message"]
     assert summary["steps"] == 5
+
+
+def test_a_second_pass_over_a_sampler_with_a_fixed_order_trains_as_under_plain_python(tmp_path):
+    found, ended = on_orch(tmp_path, SCRIPT, "two_fixed_passes", workers=1)
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "two_fixed_passes"), abs=1e-5), ended.output
 
 
 def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path):

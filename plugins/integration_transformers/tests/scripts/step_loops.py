@@ -151,11 +151,15 @@ def epochs():
         evaluate(epoch)
 
 
-def two_passes():
+def two_passes(batches=loader):
     for epoch in range(2):
         for _ in "ab":
-            for batch in loader:
+            for batch in batches:
                 compute(batch, epoch)
+
+
+def two_fixed_passes():
+    two_passes(accelerator.prepare(DataLoader(rows, 4, sampler=range(19, -1, -1))))
 
 
 def second_iterator():
