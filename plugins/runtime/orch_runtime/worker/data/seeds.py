@@ -9,6 +9,7 @@ A seed is the first 8 bytes of a SHA-256 hash, read as a big-endian integer. tor
 bits. numpy's legacy generator accepts only 32 bits, and gets the upper half.
 """
 
+import functools
 import hashlib
 import random
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from orch_runtime.worker.devices import accelerator
 from orch_runtime.worker.internals.seed_calls import seed_numpy, seed_python
 
 VERSION = 1
+AHEAD = 32  # steps whose seeds are computed together
 
 
 def seed_of(*parts: object) -> int:
@@ -29,12 +31,18 @@ def seed_of(*parts: object) -> int:
 
 
 def _hashed(text: str) -> int:
-    """Return the seed for `text`. The seeds of every step and sample call this directly, to save the join."""
+    """Return the seed for `text`. The seed of every sample calls this directly, to save the join."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
 
 
+@functools.lru_cache(maxsize=1024)
+def _of_steps(pattern: str, block: int) -> list[int]:
+    """Return the seeds of `AHEAD` steps. After a pass, the CPU's caches are cold, and the first hash costs the most."""
+    return [_hashed(f"orch/{VERSION}/{pattern.format(step)}") for step in range(block * AHEAD, (block + 1) * AHEAD)]
+
+
 def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
-    return _hashed(f"orch/{VERSION}/pass/{seed}/{step}/{shard}")
+    return _of_steps(f"pass/{seed}/{{}}/{shard}", step // AHEAD)[step % AHEAD]
 
 
 def micro_batch_seed(seed: int, index: int) -> int:
@@ -52,7 +60,7 @@ def slice_seed(seed: int, number: int) -> int:
 
 def step_seed(seed: int, step: GlobalStep) -> int:
     """Return the seed for the code that follows a step's backward passes, such as ``optimizer.step()``."""
-    return _hashed(f"orch/{VERSION}/step/{seed}/{step}")
+    return _of_steps(f"step/{seed}/{{}}", step // AHEAD)[step % AHEAD]
 
 
 def epoch_seed(seed: int, epoch: int) -> int:

@@ -114,4 +114,6 @@ def _weight_of_mean(report: PassReport, evidence: LoopEvidence, rules: Collectio
 
 def _number(count: Any) -> Any:
     """Return `count` in a form that can be converted to a float later, without waiting for the device now."""
+    if type(count) is Tensor and count.is_cpu:
+        return float(count.item())
     return (queued(count) or float(local_shards.whole(count))) if isinstance(count, Tensor) else count

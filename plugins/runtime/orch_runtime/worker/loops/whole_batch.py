@@ -107,6 +107,7 @@ class WholeBatch:
         self.device = device
         self._run = run
         self._tried: tuple[int, LoopEvidence] | None = None  # the step of the batch's trial, and its findings
+        self._is_unscheduled = False  # the batch is known to need no trial
         self._evidence = LoopEvidence()  # with which the present pass runs
         self._data: Any = None
         self._is_in_backward = False
@@ -152,6 +153,7 @@ class WholeBatch:
     def begin_batch(self) -> None:
         """Forget the trial of an earlier batch. After a `break`, the next batch has the same step."""
         self._tried = None
+        self._is_unscheduled = False
         self._obstacle = ""
 
     def _known(self, site: LoopSite) -> LoopEvidence:
@@ -162,11 +164,14 @@ class WholeBatch:
 
     def is_trial_due(self, site: LoopSite, loader: Loader) -> bool:
         """Return whether this worker must run a trial before it computes a shard of the present step."""
+        if self._is_unscheduled:
+            return False
         steps = self._steps
         known = self.findings[site.name]
         planned = None if steps.history.training is None else steps.history.training.steps
         is_scheduled = known.wants_trial(steps.global_step, self._parts, planned) and not known.is_per_shard
         if known.run == self._run and not is_scheduled:
+            self._is_unscheduled = True
             return False
         if self._parts == 1 or loader.adds_passes or self.is_per_shard or steps.cursor.size < 2:
             return False

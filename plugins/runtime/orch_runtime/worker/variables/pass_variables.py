@@ -8,7 +8,6 @@ changes inside large arrays and containers, until a repeated pass has shown that
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from itertools import chain
 from operator import call, is_
 from types import FrameType, FunctionType, ModuleType
@@ -23,7 +22,7 @@ from orch_runtime.worker.user_code.script_code import is_own_module
 from orch_runtime.worker.variables.object_changes import REMOVE, UNSENDABLE, Changes, Saved, Snapshot, is_equal
 from orch_runtime.worker.variables.object_scopes import ClosureVariables
 from orch_runtime.worker.variables.script_variables import ScriptObjects, scope_name
-from orch_runtime.worker.variables.variable_holders import SomeVariables
+from orch_runtime.worker.variables.variable_holders import SlottedAttributes, SomeVariables
 from orch_runtime.worker.variables.variable_liveness import globals_of_functions
 from orch_runtime.worker.variables.variable_table import LONG, SCALARS, Entry, Kind, Path
 
@@ -144,7 +143,11 @@ class _LastingSnapshot(Snapshot):
             return bool(data) and any(path[:length] in data for length in range(2, len(path) + 1))
 
         self._holders = {path: holder for path, holder in table.holders.items() if not is_in_data(path)}
-        self._readers = [_reader(holder) for holder in self._holders.values() if not isinstance(holder, tuple)]
+        mutable = [holder for holder in self._holders.values() if not _is_frozen(holder)]
+        # A view of a dictionary stays up to date, so most holders need no call in each step.
+        self._views = [dict.values(holder) for holder in mutable if isinstance(holder, dict)]
+        self._lists = [holder for holder in mutable if isinstance(holder, list)]
+        self._readers = [_reader(holder) for holder in mutable if not isinstance(holder, dict | list)]
         self._items = {path: dict(_items(holder)) for path, holder in self._holders.items()}
         self._values = self._present_values()
         self._marks = {
@@ -154,7 +157,7 @@ class _LastingSnapshot(Snapshot):
         }
 
     def _present_values(self) -> list[Any]:
-        return [*chain.from_iterable(map(call, self._readers))]
+        return [*chain(*self._views, *self._lists, *map(call, self._readers))]
 
     def _has_same_values(self) -> bool:
         values = self._present_values()
@@ -220,13 +223,14 @@ def _items(holder: Any) -> Iterable[tuple[Any, Any]]:
     return items
 
 
+def _is_frozen(holder: Any) -> bool:
+    """Return whether the script cannot assign to `holder`, which may still contain values that it can modify."""
+    return isinstance(holder, tuple) or (isinstance(holder, SlottedAttributes) and holder.is_frozen)
+
+
 def _reader(holder: Any) -> Callable[[], Iterable[Any]]:
     """Return the fastest function that lists the present values in `holder`."""
-    if isinstance(holder, dict):
-        return partial(dict.values, holder)
-    if isinstance(holder, list):
-        return holder.__iter__
-    if isinstance(holder, SomeVariables):
+    if isinstance(holder, SomeVariables | SlottedAttributes):
         return holder.values
     return lambda: [value for _, value in holder.items()]
 

@@ -5,7 +5,8 @@ import functools
 import json
 import random
 from collections.abc import Iterable, Mapping
-from itertools import repeat
+from itertools import chain, repeat
+from operator import call
 from types import (
     FrameType,
     MemberDescriptorType,
@@ -61,7 +62,14 @@ class SlottedAttributes:
     def __init__(self, owner: Any, slots: Mapping[str, MemberDescriptorType]) -> None:
         self._owner = owner
         self._slots = slots
+        self._getters = [functools.partial(slot.__get__, owner) for slot in slots.values()]
         self._others: dict[str, Any] = getattr(owner, "__dict__", {})
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the object is of a frozen dataclass."""
+        parameters = vars(type(self._owner)).get("__dataclass_params__")
+        return parameters is not None and parameters.frozen
 
     def copy(self) -> dict[str, Any]:
         attributes = self._others.copy()
@@ -72,6 +80,12 @@ class SlottedAttributes:
 
     def items(self) -> Iterable[tuple[str, Any]]:
         return self.copy().items()
+
+    def values(self) -> Iterable[Any]:
+        try:
+            return [*map(call, self._getters), *self._others.values()]
+        except AttributeError:  # a slot is empty
+            return [*chain.from_iterable(self.items())]
 
     def __setitem__(self, name: str, value: Any) -> None:
         if name in self._slots:
