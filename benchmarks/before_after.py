@@ -1,6 +1,6 @@
 """Benchmark of this installation of orch against another one, such as that of the last release.
 
-    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,workloads,examples}] [--pairs 20]
+    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,workloads,examples}] [--seconds 25]
                                       [--widths 1024 16384]
 
 `steps`: two workers run the README's loop, once without reading the loss and once with a running total. The two
@@ -17,6 +17,7 @@ import json
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -31,7 +32,8 @@ from throughput import SCRIPT, WORKLOADS, run, started
 HERE = Path(__file__).parent
 OURS = Path(sys.executable).with_name("orch")
 WORKERS = 2
-TURN_S = 0.4
+TURN_S = 0.15  # many short turns cancel the changes in a shared machine's speed
+FEWEST_PAIRS = 10
 BATCH = 96
 PARTS = ("steps", "workloads", "examples")
 HANG_S = 300.0
@@ -67,9 +69,12 @@ def waiting(orch: Path, script: Sequence[object]) -> Iterator[Gate]:
             raise RuntimeError(f"{orch} has failed:\n{(folder / 'output').read_text()[-4000:]}")
 
 
-def compare_steps(other: Path, script: Sequence[object], pairs: int) -> dict[str, Any]:
+def compare_steps(other: Path, script: Sequence[object], seconds: float) -> dict[str, Any]:
+    turns = []
     with waiting(other, script) as before, waiting(OURS, script) as after:
-        turns = [[gate.let_run(TURN_S, (before, after)) for gate in (before, after)] for _ in range(pairs)]
+        until = time.monotonic() + seconds
+        while len(turns) < FEWEST_PAIRS or time.monotonic() < until:
+            turns.append([gate.let_run(TURN_S, (before, after)) for gate in (before, after)])
     return {
         "step_ms": round(1000 * statistics.median(ours.step_s for _, ours in turns), 2),
         "step": round(statistics.median(ours.step_s / theirs.step_s for theirs, ours in turns), 3),
@@ -96,15 +101,15 @@ def compare_example(other: Path, example: str) -> dict[str, Any]:
     return {"example": example, "first_step_s": after, "later_s": round(after - before, 2), "same": len(hashes) == 1}
 
 
-def measure(other: Path, only: Sequence[str], widths: Sequence[int], pairs: int) -> Iterator[dict[str, Any]]:
+def measure(other: Path, only: Sequence[str], widths: Sequence[int], seconds: float) -> Iterator[dict[str, Any]]:
     if "steps" in only:
         for width, habit in product(widths, ("silent", "total")):
             script = HERE / "workloads" / "readme_loop.py", habit, width
-            yield {"habit": habit, "width": width} | compare_steps(other, script, pairs)
+            yield {"habit": habit, "width": width} | compare_steps(other, script, seconds)
     if "workloads" in only:
         for workload, loop in product(WORKLOADS, ("orch-loader", "orch")):
             script_of_workload = SCRIPT, loop, workload, BATCH, TURN_S
-            yield {"workload": workload, "loop": loop} | compare_steps(other, script_of_workload, pairs)
+            yield {"workload": workload, "loop": loop} | compare_steps(other, script_of_workload, seconds)
     if "examples" in only:
         yield from (compare_example(other, example) for example in EXAMPLES)
 
@@ -113,10 +118,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("other", type=Path, help="the `orch` command of the other installation")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--pairs", type=int, default=20)
+    parser.add_argument("--seconds", type=float, default=25, help="for each row of step times")
     parser.add_argument("--widths", type=int, nargs="+", default=[1024, 16384], help="1024 is the README's")
     options = parser.parse_args()
-    for row in measure(options.other.absolute(), options.only, options.widths, options.pairs):
+    for row in measure(options.other.absolute(), options.only, options.widths, options.seconds):
         print(json.dumps(row), flush=True)
 
 

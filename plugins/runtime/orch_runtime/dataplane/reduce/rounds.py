@@ -172,6 +172,8 @@ class Call[Asked]:
         """
         if self.weights is not None:
             self.weights.conclude(total, out)
+        elif self.operation.name == "mean" and total is out:
+            out.mul_(1.0 / shards)
         elif self.operation.name == "mean":
             torch.mul(total, 1.0 / shards, out=out)
         elif total is not out:

@@ -97,9 +97,12 @@ class Header(NamedTuple):
             raise MalformedMessage(f"a data frame starts with {bytes(data[:4]).hex()}, which is not version {VERSION}")
         try:
             flags = kind & _FLAGS
-            return Header(Kind(kind & ~_FLAGS), step, bucket, round_, part, signature, length, behind, flags, mark)
-        except ValueError as error:
+            return Header(_KINDS[kind & ~_FLAGS], step, bucket, round_, part, signature, length, behind, flags, mark)
+        except KeyError as error:
             raise MalformedMessage(f"a data frame is of unknown kind {kind}") from error
+
+
+_KINDS = {kind.value: kind for kind in Kind}  # calling an enumeration is slow
 
 
 class Key(NamedTuple):

@@ -5,6 +5,7 @@ this worker's shards (see :mod:`orch_runtime.worker.data.loader_pool`). Every sa
 and loading leaves the script's random generators unchanged.
 """
 
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
@@ -181,8 +182,11 @@ class IndexedLoader(Loader):
             loaded = self._pool.take(task)
         elif self._fast:
             indices = task.own
-            is_plain = type(indices[0]) is int  # numpy converts ints in half the time
-            index = torch.from_numpy(np.array(indices)) if is_plain else torch.tensor(indices, device="cpu")
+            is_plain = type(indices[0]) is int  # an array converts ints in a fraction of torch's time
+            if is_plain:
+                index = torch.frombuffer(array("q", indices), dtype=torch.int64)
+            else:
+                index = torch.tensor(indices, device="cpu")
             is_from_start = is_plain and min(indices) >= 0
             loaded = [_rows(tensor, index) if is_from_start else tensor[index] for tensor in self.dataset.tensors]
         elif self._quiet:
