@@ -106,6 +106,29 @@ def test_a_kill_in_the_main_workers_code_repeats_the_steps_before_it(tmp_path, c
     assert re.search(r"repeated +\d+ steps?, because code that only the main worker", ended.output), ended.output
 
 
+UPDATE = """if run.is_main:
+    done = torch.load('done.pt') if os.path.exists('done.pt') else []
+    torch.save([*done, epoch], 'done.pt')
+    die({})"""
+
+
+@pytest.mark.always
+def test_a_file_that_the_interrupted_code_has_read_and_written_back_gets_each_entry_once(tmp_path):
+    ended = run_job(tmp_path, after_epoch=UPDATE.format(8))
+    assert (ended.code, ended.summary["warnings"], ended.summary["bit_exact"]) == (0, [], True), ended.output
+    assert torch.load(tmp_path / "done.pt") == [0, 1, 2]
+
+
+def test_a_resume_fails_for_a_doubled_entry_until_the_user_has_corrected_the_file(tmp_path):
+    for options in ((), ("--resume",)):
+        ended = run_job(tmp_path, *options, after_epoch=UPDATE.format(4))
+        assert ended.code == 1, ended.output
+        assert "remove the entry that the file has twice" in ended.summary["failure"]["message"]
+    torch.save([0, 1, 2], tmp_path / "done.pt")
+    ended = run_job(tmp_path, "--resume", after_epoch=UPDATE.format(4))
+    assert ended.code == 0, ended.output
+
+
 HIDDEN_LOGGER = """
 logger = logging.getLogger("rows")
 logger.addHandler(logging.FileHandler("rows"))

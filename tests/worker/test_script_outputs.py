@@ -3,6 +3,7 @@
 import gc
 import glob
 import gzip
+import json
 import multiprocessing
 import os
 import pickle
@@ -22,7 +23,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
-from orch_runtime.worker.outputs import differences, doubled_rows
+from orch_runtime.worker.outputs import differences, doubled_rows, updated_files
 from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
@@ -63,7 +64,9 @@ class Job:
             lambda: True,
             lambda: False,
         )
-        self.outputs = outputs = ScriptOutputs(setting, position, self.warnings.append, self.flaws.append, restart)
+        self.outputs = outputs = ScriptOutputs(
+            setting, position, self.warnings.append, lambda text, files: self.flaws.append(text), restart
+        )
         if is_killed:
             outputs.stop = outputs.attempts.retry_setup = lambda *_, **__: None
         with outputs.watched():
@@ -859,6 +862,101 @@ def test_a_log_that_the_job_shares_with_another_program_loses_no_row(job, style)
     assert job.warnings == ["the steps after step 1 run again, so log may have their lines twice"]
 
 
+def test_a_read_before_a_joiners_first_point_does_not_keep_later_returns_from_removing_rows(job):
+    log_steps(job, "reopened", range(4))
+    with job.worker(is_adapted=False):
+        job.step, job.is_training = 4, True  # the state has arrived
+        Path(__file__).read_text()
+        job.reach(4)
+    with job.worker(is_adapted=False):
+        job.reach(2)
+    assert (read("log").split(), job.warnings) == (["header", "0", "1"], [])
+
+
+def add_entry(entry, style="overwritten"):
+    entries = json.loads(read("results.json")) if os.path.exists("results.json") else []
+    Path("results.json" if style == "overwritten" else "new.json").write_text(json.dumps([*entries, entry]))
+    if style == "renamed":
+        os.replace("new.json", "results.json")
+
+
+def update_results(job, steps, style="overwritten"):
+    with job.worker(is_adapted=False):
+        for step in steps:
+            job.reach(step)
+            add_entry(step, style)
+        job.reach(steps.stop)
+    job.start_again(resumes=True)
+
+
+@pytest.fixture
+def doubts(monkeypatch):
+    found = []
+    monkeypatch.setattr(result_warnings, "doubt", found.append)
+    return found
+
+
+@pytest.mark.parametrize("style", ["overwritten", "renamed"])
+@pytest.mark.parametrize("first", [0, 1, 3, 4])
+def test_steps_that_run_again_add_their_entries_to_a_file_once(job, doubts, first, style):
+    update_results(job, range(4), style)
+    update_results(job, range(first, 5), style)
+    update_results(job, range(2, 6), style)
+    assert (read("results.json"), doubts, job.flaws) == ("[0, 1, 2, 3, 4, 5]", [], [])
+    assert read(job.outputs._folder / "removed-rows" / "results.json") == "[0, 1, 2, 3, 4]"
+
+
+def test_an_update_of_a_file_that_is_too_large_to_keep_must_not_run_twice(job, monkeypatch):
+    monkeypatch.setattr(updated_files, "LARGEST_BYTES", 4)
+    update_results(job, range(3))
+    with job.worker(is_adapted=False) as outputs:
+        assert outputs.main_progress.earlier.obstacle == "it had already changed results.json, which it reads"
+
+
+def test_a_new_job_leaves_the_entries_of_an_earlier_one(job):
+    update_results(job, range(3))
+    job.start_again(resumes=False)
+    update_results(job, range(2))
+    update_results(job, range(2))
+    assert read("results.json") == "[0, 1, 2, 0, 1]"
+
+
+@pytest.mark.parametrize("before", [2, 4])
+def test_a_file_that_another_job_updates_too_loses_no_entry(job, doubts, before):
+    with job.worker(is_adapted=False):
+        for step in range(5):
+            job.reach(step)
+            with unobserved():
+                add_entry("other") if step == before else None
+            add_entry(step) if step < 4 else None
+    entries = read("results.json")
+    job.start_again(resumes=True)
+    update_results(job, range(1, 1))
+    assert read("results.json") == entries
+    assert doubts == [
+        "code that updates results.json runs again, and may add its entries twice: something else has changed it too"
+    ]
+
+
+@pytest.mark.parametrize("limit", ["KEPT_BYTES", "LARGEST_BYTES"])
+def test_an_update_whose_earlier_content_is_not_kept_is_named(job, doubts, monkeypatch, limit):
+    monkeypatch.setattr(updated_files, limit, 10)
+    update_results(job, range(7))
+    update_results(job, range(5, 5))
+    assert read("results.json") == "[0, 1, 2, 3, 4, 5, 6]"
+    assert "orch has not kept its earlier content" in doubts[0]
+
+
+@pytest.mark.parametrize("is_doubled", [True, False])
+def test_the_repeated_code_of_a_files_first_entry_fails_the_job_only_if_it_changes_the_file(job, is_doubled):
+    update_results(job, range(1))
+    with job.worker(is_adapted=False):
+        job.reach(0)
+        add_entry(0) if is_doubled else Path("results.json").write_text(read("results.json"))
+        job.reach(1)
+    assert ["remove the entry that the file has twice" in flaw for flaw in job.flaws] == [True] * is_doubled
+
+
 def test_a_log_that_the_user_has_edited_is_left_alone(job):
     log_steps(job, "reopened", range(4))
     Path("log").write_text(edited := "my notes\nheader\n0\n1\n2\n3\n")
@@ -938,7 +1036,8 @@ def test_repeated_code_can_delete_the_file_that_it_has_deleted_before(job):
         ("torch.save(2, 'new'); os.replace('new', 'last')", ""),
         ("os.mkdir('new'); os.rename('new', 'folder')", ""),
         ("os.rename('last', 'before')", "it had already moved last to before"),
-        ("torch.save(torch.load('last') + 1, 'last')", "it had already changed last, which it reads"),
+        ("torch.save(torch.load('last') + 1, 'last')", ""),
+        ("torch.load('last'); os.remove('last')", "it had already changed last, which it reads"),
     ],
 )
 def test_the_main_worker_records_code_that_must_not_run_twice(job, code, obstacle):

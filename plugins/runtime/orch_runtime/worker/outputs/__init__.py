@@ -14,6 +14,7 @@ script before its training loop, and the *main worker* is `w0`. :mod:`.script_ou
 * :mod:`.setup_subprocesses` backs up those files before a set-up starts a process, whose file operations are unseen.
 * :mod:`.main_progress` records the last of the :mod:`.loop_points` that the main worker has passed.
 * :mod:`.log_marks` removes the rows of steps that run again, and :mod:`.once_appends` those of a repeated `run.once`.
+* :mod:`.updated_files` restores the files that such steps have read and written back.
 * :mod:`.contested_paths` explains an error that comes from several workers using one path.
 * :mod:`.old_stops` reads what release 0.1 has recorded at a stop.
 * :mod:`.differences` warns about files that may still differ from those of a run without failures.

@@ -17,7 +17,7 @@ import json
 import os
 import time
 import weakref
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -32,6 +32,8 @@ END = "the script's end"
 APPENDS_KEPT = 64
 READS_KEPT = 100_000
 COMPARED_BYTES = 16 << 20
+
+type FailAtEnd = Callable[[str, Sequence[str]], None]  # takes a message, and the files that the user must correct
 
 
 @dataclass
@@ -68,7 +70,7 @@ class InterruptedBlock:
         keeper: FileKeeper,
         writers: OpenWriters,
         warn: Callable[[str], None],
-        fail_at_end: Callable[[str], None],
+        fail_at_end: FailAtEnd,
         *,
         first_run: float,
     ) -> None:
@@ -154,9 +156,8 @@ class InterruptedBlock:
             with self._writers.rewritten(self._repeated):
                 doubled = [path for path, span in self._repeated.items() if not _drop_repetition(path, *span)]
             if doubled:
-                self._fail_at_end(
-                    f"{attempt.name} has run twice, so {listed(doubled)} has the lines of both runs: remove one set"
-                )
+                text = f"{attempt.name} has run twice, so {listed(doubled)} has the lines of both runs: remove one set"
+                self._fail_at_end(text, doubled)
         self.present = None
         self._repeated = {}
         self._awaited = ""
@@ -182,15 +183,18 @@ class InterruptedBlock:
             os.pwrite(self._file, f"{line}\n".encode(), 0)
 
 
-def obstacle_in(event: FileEvent, read: Set[str], written: Set[str], *, since: float) -> str:
+def obstacle_in(event: FileEvent, read: Set[str], written: Set[str], *, since: float, is_undone: bool = False) -> str:
     """Return why code that performs the file operation `event` must not run twice, or "" if it may.
 
     The code began at the Unix time `since`. It has `read` some files that it had not `written` itself.
+    `is_undone` says that the file at the event's path gets its earlier content back before the second run.
     """
     if event.source and event.source not in written:
         with suppress(OSError):
             if os.path.isdir(event.source) or os.lstat(event.source).st_mtime < since:
                 return f"it had already moved {shown(event.source)} to {shown(event.path)}"
+    if is_undone:
+        return ""
     was_read = not read.isdisjoint((event.path, event.given))
     if (was_read and not os.path.isdir(event.path)) or (event.operation is Operation.WRITE and size_of(event.path)):
         return f"it had already changed {shown(event.path)}, which it reads"

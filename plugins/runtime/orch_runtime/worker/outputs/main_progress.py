@@ -91,8 +91,15 @@ class MainProgress:
         self._write(reached)
         self.is_frozen = True
 
-    def observe(self, event: FileEvent) -> None:
-        """Record a file operation of the training loop if it changes the loop's own input."""
+    def has_read(self, event: FileEvent) -> bool:
+        """Return whether the code since the last point has read the file of `event`, without having written it."""
+        return not self._read.isdisjoint((event.path, event.given))
+
+    def observe(self, event: FileEvent, *, is_undone: bool) -> None:
+        """Record a file operation of the training loop if it changes the loop's own input for good.
+
+        `is_undone` says that a return to a checkpoint restores the file.
+        """
         if event.is_descriptor or event.operation is Operation.APPEND:
             return
         if event.operation is Operation.MAKE_FOLDER:
@@ -105,7 +112,7 @@ class MainProgress:
         newest = self._newest
         # Times cannot tell what belongs to the last few steps, but only they reveal the files of native writers.
         since = math.inf if event.source in self._older else newest.at - CLOCK_LAG_S
-        if obstacle := obstacle_in(event, self._read, self._written, since=since):
+        if obstacle := obstacle_in(event, self._read, self._written, since=since, is_undone=is_undone):
             self._write(newest._replace(obstacle_step=newest.point.step, obstacle=obstacle))
         self._written |= {event.path, event.given}
 

@@ -21,7 +21,7 @@ from orch_runtime.worker.outputs import contested_paths, differences, doubled_ro
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
-from orch_runtime.worker.outputs.interrupted_block import END, InterruptedBlock
+from orch_runtime.worker.outputs.interrupted_block import END, FailAtEnd, InterruptedBlock
 from orch_runtime.worker.outputs.log_marks import LogMarks
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.main_progress import MainProgress
@@ -33,6 +33,7 @@ from orch_runtime.worker.outputs.setup_attempts import SetupAttempts
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
+from orch_runtime.worker.outputs.updated_files import UpdatedFiles
 from orch_runtime.worker.process.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
@@ -69,7 +70,7 @@ class ScriptOutputs:
         setting: WorkerSettings,
         position: ScriptPosition,
         warn: Callable[[str], None],
-        fail_at_end: Callable[[str], None],
+        fail_at_end: FailAtEnd,
         restart: Callable[[str], NoReturn],
     ) -> None:
         self._setting = setting
@@ -139,6 +140,7 @@ class ScriptOutputs:
         self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
         self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
+        self._updates = UpdatedFiles(folder, run, self._fail_at_end, first_run=record.began_at)
         self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
@@ -283,8 +285,9 @@ class ScriptOutputs:
                 self._logs.note_loop()
         else:
             self.advance()
-            if point.place is Place.END:
-                with unobserved():
+            with unobserved():
+                self._updates.end_point()
+                if point.place is Place.END:
                     self._training.close_logs()
         self._logs.point = point
         self._training.is_announced = is_announced
@@ -452,6 +455,8 @@ class ScriptOutputs:
         if self._block is not None and self._setting.spec.resume:
             old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self._warn)
         logs_with_old_rows = self._rewind_logs()
+        if self._block is not None and self._logs.point.place != Place.END:
+            self._updates.rewind(self._logs.point, has_restored=self._position.has_restored())
         if self._block is not None:
             self._subprocesses.keep_logs()
         self._setup.report_appends(self._logs.removed_bytes)
@@ -494,7 +499,7 @@ class ScriptOutputs:
             if is_script and event.operation is Operation.REMOVE and not self._position.has_reached_loops():
                 self._protect_checkpoint(path)
             return
-        if self._is_in_setup and is_script and self._position.is_training() and not self._position.is_fast_forwarding():
+        if self._is_in_setup and is_script and self._has_arrived():
             self._end_setup()
         if self._is_in_setup:
             is_first_try = self._joins_others and is_script and self.attempts.is_first
@@ -507,14 +512,15 @@ class ScriptOutputs:
         elif not differences.is_library_cache(self._record, path):
             if is_script and event.operation in OPENS and not self._position.is_training():
                 self.before_final_write()
+            if is_script and self.main_progress is not None and self._position.is_training():
+                is_undone = self._updates.record(event, self._logs.point, was_read=self.main_progress.has_read(event))
+                self.main_progress.observe(event, is_undone=is_undone)
             if is_script and self._block is not None:
                 if self._block.present is None and not self._position.is_training():
                     self.begin_block(END)
                 self._block.observe(event)
                 if event.starts_anew:
-                    self._begin_save(path)
-            if is_script and self.main_progress is not None and self._position.is_training():
-                self.main_progress.observe(event)
+                    self._begin_save(path)  # last, because it moves the file's content aside
             if is_script and self._once is not None and event.operation is Operation.APPEND:
                 self._once.note_append(path)
             self._subprocesses.observe(event)
@@ -528,6 +534,14 @@ class ScriptOutputs:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
         if event.operation in OPENS:
             self._training.note_open(path)
+
+    def _has_arrived(self) -> bool:
+        """Return whether the script has the job's state, and has passed the point of the loop that belongs to it.
+
+        A library may read a file in between. The set-up must not end there, because the logs return to that point.
+        """
+        position = self._position
+        return position.is_training() and not position.is_fast_forwarding() and self._logs.point.step == position.step()
 
     def _protect_checkpoint(self, path: str) -> None:
         """Keep a starting script from deleting orch's checkpoints, which other workers may be reading."""

@@ -251,6 +251,8 @@ class Session:
         if not self.uses_own_api:
             return
         self.loops.initial_weights.end_setup()
+        if self.setting.spec.resume:
+            self.decisions.inherit_findings(self._origin())
         is_seeded_alike = self.seed.fix(may_be_seeded=self._mentions_seed)
         is_alone = self.setting.alone or self.setting.spec.procs_per_worker > 1
         is_new_job = not (is_alone or self.setting.spec.resume or self._bridge.job_runs())

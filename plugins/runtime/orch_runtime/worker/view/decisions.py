@@ -9,8 +9,9 @@ newest. It then decides anew, so that it does not write into the old experiment'
 
 import functools
 import json
+import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, cast
 
 from orch_core.contracts.errors import LoopError
@@ -24,6 +25,8 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 SETUP: Final = "setup"  # the key of the decisions in a manifest
 PROGRAM_PREFIX = "@"  # the prefix of decisions that are valid for one version of the code and the arguments in one run
 STATE_PREFIX = "#"  # the prefix of decisions that describe the training state, which every resumed job inherits
+FILES_OF = "files of "  # followed by the name of a flaw
+FINDINGS = DOUBT, FLAW, FILES_OF
 FLAWS_KEPT = 4
 FLAW_DELIVERY_S = 60.0  # enough for an election
 WARNINGS_KEPT = 30  # for the summary; further ones are only printed
@@ -184,11 +187,11 @@ class Decisions:
         if not (self._is_local or has_no_leader):
             self._bridge.await_decision(name, DELIVERY_S)
 
-    def fail_at_end(self, text: str) -> None:
+    def fail_at_end(self, text: str, files: Sequence[str] = ()) -> None:
         """Report the wrong or missing output that `text` describes. The job finishes its training, and then fails.
 
-        A job that resumes from a later checkpoint inherits the error. Raises LoopError if no leader records it, because
-        the job could otherwise end with exit code 0.
+        A job that resumes from a later checkpoint inherits the error, unless the user has corrected the `files`. Raises
+        LoopError if no leader records the error, because the job could otherwise end with exit code 0.
         """
         name = FLAW + known_secrets.redact(text)[:WARNING_LENGTH]
         if name in self._known:
@@ -197,6 +200,8 @@ class Decisions:
             f"orch: training continues, but the job will fail: {name.removeprefix(FLAW)}", file=sys.stderr, flush=True
         )
         if sum(known.startswith(FLAW) for known in self._known) < FLAWS_KEPT:
+            if files:
+                self.record(FILES_OF + name, [*files])
             self.record(name, self._setting.worker)
             if not self._is_local:
                 self._bridge.await_decision(name, FLAW_DELIVERY_S)
@@ -205,10 +210,21 @@ class Decisions:
 
     def for_manifest(self) -> DecisionEntries:
         """Return the values that the workers have agreed on, as checkpoint metadata for a resumed job to inherit."""
-        if "_inherited" not in vars(self):  # the script uses no framework
-            return {}
+        if "_inherited" not in vars(self):  # the script uses no framework, and passes on only what is wrong
+            findings = {name: text for name, text in self._known.items() if name.startswith(FINDINGS)}
+            return {SETUP: self._of_new_job() | {"decisions": findings}} if findings else {}
         lasting = {name: text for name, text in self._known.items() if name != SETUP and name[0] != PROGRAM_PREFIX}
         return {SETUP: {**self._inherited, "decisions": lasting | self._inherited["decisions"] | self._handed_down}}
+
+    def inherit_findings(self, origin: Manifest | None) -> None:
+        """Take over the errors and doubts of the checkpoint `origin`, from which this run continues."""
+        if origin is not None and SETUP in origin:
+            for name, text in _without_corrected_flaws(origin[SETUP]["decisions"], origin).items():
+                if name.startswith(FINDINGS):
+                    self.record(name, _decoded(text))
+
+    def _of_new_job(self) -> dict[str, Any]:
+        return {"began_at": self._setting.started_at, "earlier_release": False, "decisions": {}}
 
     def _of_program(self, name: str) -> str:
         return f"{PROGRAM_PREFIX}{self._run_metadata['args']}{self._run_metadata.get('code', '')[:8]} {name}"
@@ -226,7 +242,7 @@ class Decisions:
 
     @functools.cached_property
     def _inherited(self) -> Mapping[str, Any]:
-        new: dict[str, Any] = {"began_at": self._setting.started_at, "earlier_release": False, "decisions": {}}
+        new = self._of_new_job()
         self._bridge.job_runs()  # waits for the first cluster state
         if SETUP in self._known:
             return self._settle(SETUP, new)
@@ -236,13 +252,29 @@ class Decisions:
             return self._settle(SETUP, new)
         manifest, goes_back = origin
         before: dict[str, Any] = manifest.get(SETUP, new | {"earlier_release": True})
+        before = before | {"decisions": _without_corrected_flaws(before["decisions"], manifest)}
         for name, text in before["decisions"].items():
-            if name.startswith((WARNING, DOUBT, FLAW)):  # it still applies to the state that this run has started from
+            if name.startswith(WARNING):  # it still applies to the state that this run has started from
                 self.record(name, _decoded(text))
         new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(STATE_PREFIX)}
         continues = manifest.get("args") == self._run_metadata["args"] and not goes_back
         inherited = before if continues else new | {"earlier_release": before["earlier_release"]}
         return self._settle(SETUP, inherited | {"is_resumed": True})
+
+
+def _without_corrected_flaws(decisions: Mapping[str, str], manifest: Manifest) -> dict[str, str]:
+    """Return the `decisions` of a checkpoint, except for errors about files that have been edited since.
+
+    Only a run's last checkpoint shows that, because the script goes on writing after any other.
+    """
+
+    def is_edited(path: str) -> bool:
+        return manifest.get("last", False) and os.path.exists(path) and os.path.getmtime(path) > manifest["written_at"]
+
+    corrected = {
+        name for name in decisions if name.startswith(FILES_OF) and all(map(is_edited, _decoded(decisions[name])))
+    }
+    return {name: text for name, text in decisions.items() if corrected.isdisjoint((name, FILES_OF + name))}
 
 
 def _encoded(value: object) -> str:
