@@ -325,8 +325,7 @@ class AccumulatingLoop(CustomLoop):
         for earlier in self._window.steps:
             session.report_activity(f"repeating step {earlier.inputs.step} of shard {shard}", in_trial=True)
             if not self._repeat(earlier, shard):
-                self._accumulation.mark_inexact(OTHER_LOSS)
-                session.doubt(f"{OTHER_LOSS}, so the weights differ from those without a failure: {EVERY_BATCH}")
+                session.refuse(f"{OTHER_LOSS}, so a lost worker's gradients cannot be restored: {EVERY_BATCH}")
             self._sum = session.take_gradients()
 
     def _end_pass(self, passes: Passes, shard: Shard) -> None:

@@ -159,7 +159,7 @@ class Training:
         self.state = RebuiltState(self.objects, functools.partial(self.notices.warn, on_any_worker=True))
         self.reports = MissedReports(self.session, self.state)
         self._indirect_state = IndirectState(self.objects)
-        self.main_statements = MainStatements(self.session, self.objects, self.state)
+        self.main_statements = MainStatements(self.session, self.objects, self.state, self._indirect_state)
         knows_persistence(self.session)  # before the first checkpoint, which must have the answer
         self.histories = LostHistories(self.session, self.objects)
         self.collectives = Collectives(self.session)

@@ -39,7 +39,7 @@ from orch_integration_transformers.per_worker_batches import batches_of_ranks
 from orch_integration_transformers.repeating_generator import RepeatingGenerator
 from orch_integration_transformers.script_epochs import ScriptEpochs, Start
 from orch_integration_transformers.training_loop_detection import Reader, place_of
-from orch_integration_transformers.unrestored_state import UnrestoredState, misplaced, reads_through
+from orch_integration_transformers.unrestored_state import MISPLACED, UnrestoredState, reads_through
 
 LOADS = "load_state()"  # the key of the job decision that records whether the first run called load_state()
 
@@ -275,21 +275,21 @@ class CustomLoops:
                 self._unrestored.note_request(self.epochs.outer_name, place_of(frame))
 
     def _continue(self, frame: FrameType, reader: Reader) -> None:
-        """Finish restoring the loop positions at the first batch after a state was loaded, and warn about any gaps."""
+        """Finish restoring the loop positions at the first batch after a state was loaded, and check for gaps."""
         assert self.training is not None
         assert self.loop is not None
-        warn = self.training.session.doubt
+        assert reader.loop is not None
         is_within_pass = self.loop.number > 0
         self._has_loaded_state = False
         self._repeater.catch_up(frame)
         self.epochs.other_loops.begin_epoch(self._run.epoch)  # the state may be from before this epoch
         is_placed = self.epochs.positions.confirm()
         if self._run.step:
-            self._unrestored.report(reader, warn, is_within_pass=is_within_pass)
+            self._unrestored.check(reader, is_within_pass=is_within_pass)
             is_zipped = reads_through(reader.loop, "zip") and not self._counts_steps(reader)
             is_sliced = reads_through(reader.loop, "islice") and len(reader.running) > 1 and not self.epochs.are_counted
             if not is_placed or (is_within_pass and is_zipped) or is_sliced:
-                warn(misplaced(reader))
+                self.training.session.refuse(MISPLACED.format(line=reader.loop.lineno))
 
     def _loader_for(self, loader: Any) -> MicroBatchLoader:
         assert self.training is not None
@@ -326,7 +326,7 @@ class CustomLoops:
             "loop": epochs.outer_name,
             "ranges": epochs.positions.state(has_ended=epochs.has_ended),
             "repeated": self._repeater.state(),
-            "is_within_iteration": self._unrestored.is_within_iteration and not epochs.has_ended,
+            "is_within_iteration": 0 if epochs.has_ended else self._unrestored.taken,
             "other_loops": epochs.other_loops.state(),
         }
 
@@ -342,7 +342,7 @@ class CustomLoops:
             self.epochs.outer_name = saved["loop"]
             self.epochs.positions.load(saved["ranges"])
             self._repeater.load(saved["repeated"])
-            self._unrestored.is_within_iteration = saved["is_within_iteration"]
+            self._unrestored.taken = int(saved["is_within_iteration"])
         else:
             self.epochs.positions.load_counts(saved.get("positions", {}))
         self.epochs.other_loops.load(saved.get("other_loops"), usual=len(self._first_loaders) - 1)

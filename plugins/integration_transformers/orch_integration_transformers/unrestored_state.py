@@ -1,7 +1,7 @@
-"""Warnings about state in an Accelerate loop that a new or resumed worker cannot restore."""
+"""The checks for state in an Accelerate loop that a new or resumed worker cannot restore."""
 
 import ast
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from itertools import takewhile
 from typing import Any
 
@@ -19,25 +19,40 @@ RESTARTED_ITERATOR = (
     "step's number instead. Or create it once before the loops, and call next() on its variable in a loop of the form "
     "`for batch in loader:`"
 )
+ZIPPED = (
+    "the items of {items} (line {line}) would begin anew in a new or resumed worker: loop over the range alone, and "
+    "choose the other items by its number"
+)
+MISPLACED = (
+    "a new or resumed worker cannot find its place in the loop at line {line}, and would train on other batches than "
+    "the script's own: read one loader, at one place in the loop"
+)
+LONGEST_ITERATION = 64  # batches for which joins, stops and checkpoints wait
 
 
 class UnrestoredState:
     """A record of the iterators and loop positions in an Accelerate script that orch cannot restore.
 
     Attributes:
-        is_within_iteration: Whether the script's present iteration has already taken a batch that a new worker, which
-            begins at the top of the loop, would take again. It is part of the job's state.
+        taken: The number of batches that the script's present iteration has already taken, and that a new worker would
+            take again, because it begins at the top of the loop. It is part of the job's state.
     """
 
     def __init__(self, training: Training) -> None:
         self._training = training
         self._first_places: dict[str, Hashable] = {}
         self._iterators: list[tuple[Any, ...]] = []
-        self.is_within_iteration = False
+        self.taken = 0
 
     def note_request(self, loop: str, place: Hashable) -> None:
-        """Record that the script asks for a batch at `place`, in the outermost loop named `loop`."""
-        self.is_within_iteration = self._first_places.setdefault(loop, place) != place
+        """Record that the script asks for a batch at `place`, in the outermost loop named `loop`.
+
+        The job's state is not taken until the script is back at its first such place. That may never happen, as after a
+        warm-up, so the wait is limited.
+        """
+        self.taken = 0 if self._first_places.setdefault(loop, place) == place else self.taken + 1
+        if self._training.ranks <= 1:  # otherwise the accumulation of gradients decides
+            self._training.session.accumulation.is_open = 0 < self.taken <= LONGEST_ITERATION
 
     def survey(self, reader: Reader) -> None:
         """Find the loop's other iterators. Call this while the script asks for a batch."""
@@ -58,8 +73,8 @@ class UnrestoredState:
         """Whether the training loop has created another iterator, so that workers can join only between epochs."""
         return not all(map(self._training.state.existed, self._iterators))
 
-    def report(self, reader: Reader, warn: Callable[[str], None], *, is_within_pass: bool) -> None:
-        """Warn about the iterators and loop positions that the newly loaded state does not restore."""
+    def check(self, reader: Reader, *, is_within_pass: bool) -> None:
+        """End the job if training depends on an iterator or a position that the newly loaded state does not restore."""
         assert reader.loop is not None
         state = self._training.state
         counted = self._training.iterators.wrapped
@@ -72,22 +87,19 @@ class UnrestoredState:
         if iterators and self._training.trials.evidence.obstacle.startswith(READS_ITERATOR):
             self._training.session.refuse(RESTARTED_ITERATOR.format(names=listed(iterators)))
         if iterators:
-            warn(
+            self._training.session.doubt(
                 f"the iterator {listed(iterators)} begins anew in a new or resumed worker, so what the script computes "
                 f"from it may differ: orch restores only the iterators that the loss reads"
             )
         for loop in (outer for outer in reader.around if reads_through(outer, "zip")):
-            warn(f"the items of {ast.unparse(loop.iter)} (line {loop.lineno}) differ in a new or resumed worker")
-        if self.is_within_iteration:
-            warn(misplaced(reader))
-
-
-def misplaced(reader: Reader) -> str:
-    assert reader.loop is not None
-    return (
-        f"a new or resumed worker could not find its exact place in the loop at line {reader.loop.lineno}, so its "
-        f"batches and the weights may differ from the script's own: read one loader, at one place in the loop"
-    )
+            self._training.session.refuse(ZIPPED.format(items=ast.unparse(loop.iter), line=loop.lineno))
+        if self.taken > LONGEST_ITERATION:  # the first place may belong to a warm-up, which no worker repeats
+            self._training.session.doubt(
+                f"a new or resumed worker may have missed its place in the loop at line {reader.loop.lineno}, so its "
+                f"batches may differ from the script's own: take every batch at one place in the loop"
+            )
+        elif self.taken:
+            self._training.session.refuse(MISPLACED.format(line=reader.loop.lineno))
 
 
 def reads_through(loop: ast.AST | None, function: str) -> bool:

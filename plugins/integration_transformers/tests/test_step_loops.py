@@ -102,6 +102,29 @@ def test_a_resume_is_refused_if_the_loss_reads_an_iterator_whose_position_is_los
     assert ended.summary["failure"]["step"] == 7
 
 
+@pytest.mark.parametrize("stop_at", [3, pytest.param(5, marks=pytest.mark.thorough)])
+def test_a_loop_with_two_next_calls_is_stopped_and_joined_only_between_its_iterations(tmp_path, stop_at):
+    assert alone(tmp_path, "two_places", stop_at=stop_at).summary["steps"] == stop_at + 1
+    found, ended = on_orch(
+        tmp_path, SCRIPT, "two_places", deaths="1@9,0@13", options=["--resume", "--min-workers", "2"]
+    )
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "two_places"), abs=1e-5), ended.output
+    assert (warnings_besides_idle_workers(ended), ended.summary["bit_exact"]) == ([], True)
+
+
+def test_a_class_attribute_that_only_the_main_worker_has_changed_survives_its_death(tmp_path):
+    found, ended = on_orch(tmp_path, SCRIPT, "best_in_class", deaths="0@8", options=["--min-workers", "2"])
+    assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "best_in_class"), abs=1e-5), ended.output
+    assert "only the last main worker had the values of Best.epoch, Best.loss" in ended.output
+
+
+def test_a_resume_is_refused_if_items_that_are_zipped_with_the_epochs_would_begin_anew(tmp_path):
+    alone(tmp_path, "zipped_epochs", stop_at=7)
+    failure = alone(tmp_path, "zipped_epochs", code=2).summary["failure"]
+    assert "loop over the range alone" in failure["message"]
+    assert failure["step"] == 7
+
+
 def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path):
     summary = alone(tmp_path, "two_passes", code=2).summary
     assert "several times in an epoch, and would get the same shuffled order" in summary["failure"]["message"]

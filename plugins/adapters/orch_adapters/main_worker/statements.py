@@ -43,6 +43,7 @@ from orch_runtime.api.variables import (
     BIND,
     OVERWRITE,
     SENT_BYTES,
+    IndirectState,
     Kind,
     ScriptObjects,
     ScriptState,
@@ -170,7 +171,9 @@ class MainStatements:
     changes_in_passes = False
     may_differ = True
 
-    def __init__(self, session: AdapterSession, objects: ScriptObjects, state: ScriptState) -> None:
+    def __init__(
+        self, session: AdapterSession, objects: ScriptObjects, state: ScriptState, indirect: IndirectState
+    ) -> None:
         self._session = session
         self._objects = objects
         self._state = state
@@ -190,7 +193,7 @@ class MainStatements:
         self._asked_at: dict[Site, int] = {}  # the bytecode offset of each site's first rank check
         self._skipped: dict[str, list[int]] = {}  # by site: the first and the last step after which it was due
         self._main: str | None = None  # the main worker of the last step
-        self._variables = MainVariables(session, objects, state)
+        self._variables = MainVariables(session, objects, state, indirect)
         self._running: Duty | None = None  # the outermost statement that the main worker is in
         self._received: Mapping[str, Any] | None = None
 
@@ -362,7 +365,7 @@ class MainStatements:
         if self._running is None:
             self._running = duty
             self._variables.take_over(self._recover_variables)
-            self._variables.enter_statement()
+            self._variables.enter_statement(duty.name.rpartition(" ")[0])
             self._session.outputs.begin_block(_block_name(duty))
 
     def _complete(self, duty: Duty) -> None:

@@ -9,13 +9,17 @@ the main worker has changed the variable.
 
 The main worker also saves the changed values after each statement that only it runs, provided that all are small plain
 data. The replacement loads these values if they include every variable that it lacks.
+
+Other modules, classes and closures are slow to list, so they are compared only around some of those statements. A
+change there always makes the job return to a checkpoint.
 """
 
 import functools
 import math
 import operator
+import time
 import weakref
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -33,6 +37,7 @@ from orch_runtime.api.variables import (
     UNSENDABLE,
     Changes,
     Entry,
+    IndirectState,
     Kind,
     Path,
     ScriptObjects,
@@ -50,6 +55,8 @@ STORED_ITEMS = 5000  # of one collection, which is stored again whenever it grow
 ENDS = 16  # the items at each end of a long collection that are compared
 NAMES_KEPT = 200
 NAMED = 12
+FIRST_CHECKS = 3  # runs of each statement around which other modules, classes and closures are always compared
+CHECKED_SHARE = 0.001  # of the time that later runs may spend on listing them
 
 Marks = dict[Path, Any]
 
@@ -69,7 +76,9 @@ class _AllMarks(NamedTuple):
 class MainVariables:
     """A record of when each script variable last changed, used to find changes that only the main worker has made."""
 
-    def __init__(self, session: AdapterSession, objects: ScriptObjects, state: ScriptState) -> None:
+    def __init__(
+        self, session: AdapterSession, objects: ScriptObjects, state: ScriptState, indirect: IndirectState
+    ) -> None:
         self._session = session
         self._objects = objects
         self._state = state
@@ -84,6 +93,7 @@ class MainVariables:
         self._own: set[Path] = set()  # changed by main-only statements
         self._common: set[str] = set()  # variables that other code changes
         self._is_from_main: bool | None = None  # of a state that has just arrived
+        self._indirect = _IndirectChanges(indirect)
 
     def note_step(self) -> None:
         """Record which of the script's variables have changed since the previous step."""
@@ -103,9 +113,12 @@ class MainVariables:
     def is_in_statement(self) -> bool:
         return self._depth > 0
 
-    def enter_statement(self) -> None:
+    def enter_statement(self, site: str = "") -> None:
+        """Note that a statement begins that only rank 0 runs. `site` is its place, if it is the script's own."""
         if not self._depth:
             self._note_common(self._mark_all())
+        if site:
+            self._indirect.enter(site)
         self._depth += 1
 
     def leave_statement(self) -> None:
@@ -115,7 +128,8 @@ class MainVariables:
         """
         self._depth -= 1
         before, self._outside = self._outside, self._mark_all()
-        if changed := _changed(before, self._outside):
+        changed = _changed(before, self._outside)
+        if self._indirect.leave() or changed:
             self._own.update(changed)
             self._store()
 
@@ -147,7 +161,8 @@ class MainVariables:
         }
         stored = next((candidate for candidate in (old | small, old) if _is_small(candidate)), None)
         data = None if stored is None else without_secrets(bytes(bytes_of(encode({"changes": stored}))))
-        self._journal.store_variables(data, sorted(names - self._common), sorted(names & self._common))
+        unrestorable = (names & self._common) | self._indirect.names
+        self._journal.store_variables(data, sorted(names - self._common), sorted(unrestorable))
 
     # ---------------------------------------------------------------- for a successor
 
@@ -246,6 +261,39 @@ class MainVariables:
             return ""
         attributes = (at for at, part in enumerate(path[:4]) if isinstance(part, str) and part.isidentifier())
         return f"{shown(path[: max(attributes, default=1) + 1])} in {path[0]}"
+
+
+class _IndirectChanges:
+    """A detector of the changes that main-only statements make in other modules, classes and closures.
+
+    Attributes:
+        names: The variables that they have changed.
+    """
+
+    def __init__(self, state: IndirectState) -> None:
+        self._state = state
+        self.names: set[str] = set()
+        self._before: Marks | None = None  # if the running statement is compared
+        self._checks = Counter[str]()  # by site
+        self._due_at: dict[str, float] = {}
+
+    def enter(self, site: str) -> None:
+        began = time.monotonic()
+        if self._checks[site] < FIRST_CHECKS or began >= self._due_at[site]:
+            self._checks[site] += 1
+            self._before = self._marks()
+            self._due_at[site] = began + (time.monotonic() - began) / CHECKED_SHARE
+
+    def leave(self) -> bool:
+        """Return whether the statement has changed a further variable."""
+        before, self._before = self._before, None
+        changed = () if before is None else _differing(before, self._marks())
+        new = {f"{path[0]}.{shown(path[:2])}" for path in changed} - self.names
+        self.names |= new
+        return bool(new)
+
+    def _marks(self) -> Marks:
+        return {path: _mark(entry) for path, entry in self._state.script_values().items()}
 
 
 class _Identity:

@@ -162,6 +162,32 @@ def two_fixed_passes():
     two_passes(accelerator.prepare(DataLoader(rows, 4, sampler=range(19, -1, -1))))
 
 
+def two_places():
+    batches = for_ever()
+    for step in range(STEPS // 2):
+        compute(next(batches), 10 * step)
+        compute(2 * next(batches), 10 * step + 1)
+
+
+class Best:
+    loss, epoch = 1e9, -1
+
+
+def best_in_class():
+    for epoch in range(STEPS // 5):
+        for batch in loader:
+            compute(batch, epoch)
+        if accelerator.is_main_process and epoch < Best.loss:
+            Best.loss, Best.epoch = epoch, epoch
+    scores.append(Best.epoch)
+
+
+def zipped_epochs():
+    for epoch, factor in zip(range(STEPS // 5), itertools.count(1), strict=False):
+        for batch in loader:
+            compute(batch / factor, epoch)
+
+
 def second_iterator():
     batches, factors = for_ever(), itertools.cycle([1, 2, 3])
     for step in range(STEPS):

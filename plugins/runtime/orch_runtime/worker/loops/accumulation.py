@@ -127,13 +127,6 @@ class Accumulation:
             _toggle(toggled)
             self._steps.gradients.leave_pass()
 
-    def mark_inexact(self, why: str) -> None:
-        """Record that the trained weights now depend on which worker has computed which shard.
-
-        The job's result is then no longer reproducible bit for bit. `why` is the explanation for the user.
-        """
-        self._steps.exactness.found = self._steps.exactness.found or why
-
     def make_room(self, gradients: list[Tensor | None]) -> None:
         """Move a shard's accumulated gradients to the host while another shard runs, if device memory is short."""
         on_device = [gradient for gradient in gradients if gradient is not None and not gradient.is_cpu]

@@ -367,7 +367,7 @@ class StepDriver:
         self._end.alignment.note_loop_end()
         self.epoch.leave_batches()
         self._state.leave_batches()  # a resumed job may continue here, without another batch
-        if whole and self.history.irregular:
+        if (whole and self.history.irregular) or (self.history.accumulates and not is_over):
             return
         if is_over and (self.end_reason or not whole):
             self._checkpoints.is_interrupted = not whole and (self._bridge.news.is_stopped or self.end_reason == "left")

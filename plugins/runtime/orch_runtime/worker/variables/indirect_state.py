@@ -143,6 +143,15 @@ class IndirectState:
             {path: entry for path, entry in self._iterators[0].entries.items() if path[0] in self._objects.scopes}
         )
 
+    def script_values(self) -> dict[Path, Entry]:
+        """Return the present values in modules, classes and closures. Data sets and layers change by being used."""
+        scopes = self._objects.scopes
+        self._objects.scopes = {name: scope for name, scope in scopes.items() if name not in {*self._datasets, LAYERS}}
+        try:
+            return {path: entry for path, entry in self._objects.table().entries.items() if entry.kind is Kind.VALUE}
+        finally:
+            self._objects.scopes = scopes
+
     def state_dict(self) -> dict[str, Any]:
         state = self._state.state_dict()
         entries = self._objects.table().entries
