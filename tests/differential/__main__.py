@@ -21,6 +21,7 @@ from tests.support import timeout_factor  # noqa: F401 - first, as its docstring
 
 # isort: split
 from tests.differential import cases, mutants, scripts
+from tests.differential.runs import CRASHED, KILLED, RESUMED, UNDISTURBED
 from tests.differential.verdicts import FAILED, OUTCOMES, REFUSED, STOPPED, examine
 from tests.support import warm
 from tests.support.cpu_time import CpuClock
@@ -61,6 +62,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--jobs", type=_count, default=3, help="the number of seeds that run at once (default: 3)")
     add("--results", type=Path, metavar="FILE", help="append the results to FILE, and skip seeds that have held there")
     add("--json", action="store_true", help="print the totals and all results as JSON")
+    modes = UNDISTURBED, KILLED, RESUMED, CRASHED
+    add("--modes", nargs="+", choices=modes, default=modes, help="the runs under orch")
     add("--show", action="store_true", help="print the scripts and their faults instead of running them")
     add("--keep", type=Path, metavar="FOLDER", help="keep each seed's files and output in a new folder below FOLDER")
     add("--mutant", choices=mutants.MUTANTS, default="", help="put a fault back into orch, so that some seeds fail")
@@ -106,7 +109,7 @@ def _run(seed: int, options: argparse.Namespace) -> Result:
         options.keep.mkdir(parents=True, exist_ok=True)
         kept = tempfile.mkdtemp(prefix=f"{seed}-", dir=options.keep)
     with tempfile.TemporaryDirectory() as scratch:
-        verdict = examine(replace(case, mutant=options.mutant), Path(kept or scratch))
+        verdict = examine(replace(case, mutant=options.mutant), Path(kept or scratch), options.modes)
     return {
         "seed": seed,
         "mutant": options.mutant,

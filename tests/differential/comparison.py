@@ -12,7 +12,7 @@ import torch
 
 from tests.differential import contents
 from tests.differential.cases import Case
-from tests.differential.runs import KILLED, RESUMED, Run
+from tests.differential.runs import CRASHED, KILLED, RESUMED, Run
 
 SAMPLES, WEIGHTS = "<samples>", "<weights>"
 TOLERANCE = 2e-5  # relative and absolute: a divided batch is summed in another order
@@ -68,7 +68,7 @@ def _in_steps(subject: str, expected: Run, found: Run, exact: bool) -> Iterator[
 def _files(case: Case, run: Run) -> dict[str, list[Any]]:
     """Return a run's parsed files, after joining those that may be in several parts."""
     files = contents.read_all(run.project)
-    has_later_clock = run.mode == RESUMED or (run.mode == KILLED and case.kind == "own")
+    has_later_clock = run.mode in (RESUMED, CRASHED) or (run.mode == KILLED and case.kind == "own")
     continued = [pattern for idiom in case.idioms for pattern in idiom.continued if has_later_clock]
     for name, parts in files.items():
         if "RANK" in name:

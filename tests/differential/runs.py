@@ -1,4 +1,4 @@
-"""The four runs of a composed script, with the injection of their faults.
+"""The runs of a composed script, with the injection of their faults.
 
 A run's folder has the script's working directory ``project``, and beside it all that is not compared: orch's own
 folder, the summary and the output.
@@ -22,17 +22,18 @@ from typing import Any
 
 from orch_testing import live
 from orch_testing.die_with_parent import end_with_parent
-from orch_testing.polling import hang_limit
+from orch_testing.polling import hang_limit, wait_until
 from tests.differential.cases import Case, Point
 from tests.differential.scripts import COMMAND
 from tests.support import preloads
 
-PLAIN, UNDISTURBED, KILLED, RESUMED = "plain", "undisturbed", "killed", "resumed"
+PLAIN, UNDISTURBED, KILLED, RESUMED, CRASHED = "plain", "undisturbed", "killed", "resumed", "crashed"
 ORCH = ("-P", "-m", "orch_core.cli.main")
 HANG_S = hang_limit(30.0)
 POLL_S = 0.02
 REPORT_BYTES = 1 << 16
 JOB_SEED = "7"
+FIRST_CRASH = 6  # the step by which every script has begun a checkpoint
 
 _starting = threading.Lock()  # the templates start on first use
 
@@ -79,7 +80,8 @@ class Runner:
             (self._run.project / name).parent.mkdir(parents=True, exist_ok=True)
             (self._run.project / name).write_text(text)
         (self._folder / "tmp").mkdir()
-        modes = {PLAIN: self._plain, UNDISTURBED: self._job, KILLED: self._killed, RESUMED: self._resumed}
+        modes = {PLAIN: self._plain, UNDISTURBED: self._job, KILLED: self._killed}
+        modes |= {RESUMED: self._resumed, CRASHED: self._crashed}
         try:
             modes[self._run.mode]()
         except subprocess.TimeoutExpired:
@@ -92,9 +94,9 @@ class Runner:
     def _plain(self) -> None:
         self._execute(*COMMAND)
 
-    def _job(self) -> None:
+    def _job(self, *options: str) -> None:
         workers = ["--workers", "2", "--min-workers", str(self._case.min_workers), "--coordinators", "1"]
-        self._execute(*ORCH, "run", *workers, "--summary", str(self._folder / "summary.json"), *COMMAND)
+        self._execute(*ORCH, "run", *workers, *options, "--summary", str(self._folder / "summary.json"), *COMMAND)
 
     def _killed(self) -> None:
         self._faults[self._case.kill] = lambda pid: os.kill(pid, signal.SIGKILL)
@@ -114,6 +116,20 @@ class Runner:
         is_within_training = status == "stopped" and resumed_at and len(run.updates) > steps
         if not is_within_training and not self._run.code:
             run.problem = f"no resume within training: the job was {status} at step {steps}, and began at {resumed_at}"
+
+    def _crashed(self) -> None:
+        """Kill all processes at once, so that the resumed job repeats the steps since a checkpoint."""
+        crash = Point("w0", "step", FIRST_CRASH + self._case.stop.number % 5)
+        self._faults[crash] = self._crash
+        self._job("--checkpoint-every", "3")
+        if not self._faults:
+            self._execute(*ORCH, "resume")
+        elif not self._run.code:
+            self._run.problem = f"the crash at {crash} has not happened"
+
+    def _crash(self, _: int) -> None:
+        wait_until(lambda: any(self._folder.glob("home/*/checkpoints/*/manifest.json")), "a checkpoint")
+        live.kill_marked(self._marker)
 
     def _stop(self, _: int) -> None:
         with self._started(*ORCH, "stop") as process:

@@ -7,7 +7,7 @@ import pytest
 from tests.differential import cases
 from tests.differential.comparison import SAMPLES
 from tests.differential.mutants import MUTANTS
-from tests.differential.runs import KILLED, RESUMED, UNDISTURBED
+from tests.differential.runs import CRASHED, KILLED, RESUMED, UNDISTURBED
 from tests.differential.verdicts import EQUAL, examine
 from tests.support.tiers import thorough_except
 
@@ -40,6 +40,12 @@ def test_the_scripts_generated_for_the_quick_tests_cover_every_script_kind_and_m
 @pytest.mark.parametrize("kind", SEEDS)
 def test_a_generated_script_gives_the_results_of_plain_python_despite_a_kill_and_a_resume(kind, tmp_path):
     verdict = examine(cases.draw(SEEDS[kind]), tmp_path)
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
+@pytest.mark.parametrize("seed", thorough_except([71, 67, 3, 14], [71]))
+def test_the_steps_that_run_again_after_a_crash_leave_the_files_of_plain_python(seed, tmp_path):
+    verdict = examine(cases.draw(seed), tmp_path, [CRASHED])
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 

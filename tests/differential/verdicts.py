@@ -8,7 +8,7 @@ from pathlib import Path, PurePath
 from tests.differential import contents, scripts
 from tests.differential.cases import Case
 from tests.differential.comparison import compare, in_parts
-from tests.differential.runs import KILLED, PLAIN, RESUMED, UNDISTURBED, Run, Runner
+from tests.differential.runs import CRASHED, KILLED, PLAIN, RESUMED, UNDISTURBED, Run, Runner
 
 EQUAL, STOPPED, REFUSED, FAILED = OUTCOMES = ("equal", "stopped", "refused", "failed")
 IDLE_WORKERS = "The result is that of one process, but further workers are idle"  # a warning that excuses no difference
@@ -57,7 +57,7 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
     undisturbed: Run | None = None
     unreliable: set[str] = set()  # the subjects in which the undisturbed job itself differs
     for run in jobs:
-        if run.mode == UNDISTURBED and run.code == REFUSAL_CODE and not run.has_updated:
+        if run is jobs[0] and run.code == REFUSAL_CODE and not run.has_updated:
             verdict.refusal = f"{run.mode}: {_last_words(run)}"
         elif run.problem or (run.code and FAILS_AT_END not in _last_words(run)):
             verdict.failures.append(f"{run.mode}: {run.problem or f'exit code {run.code}: {_last_words(run)}'}")
@@ -74,7 +74,7 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
 
 def _add_findings(verdict: Verdict, case: Case, run: Run, details: Mapping[str, str]) -> None:
     """Match a run's differences, given by their subjects, with its error. No warning excuses a difference."""
-    joined = in_parts(case, run) if run.warnings and run.mode == RESUMED else []
+    joined = in_parts(case, run) if run.warnings and run.mode in (RESUMED, CRASHED) else []
     permitted = [text for text in run.warnings if any(_names(text, name, run) for name in joined)]
     permitted += [text for text in run.warnings if IDLE_WORKERS in text]
     verdict.permitted += [f"{run.mode}: {text}" for text in permitted]

@@ -318,7 +318,7 @@ class OnOrch(MixedIn):
             run.prepare(self.precision_plugin.scaler)
         run.keep(trainer=Counters(trainer, self.batches), callbacks=Callbacks(trainer), results=Results(trainer))
         run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)))
-        run.keep(files=EarlierState(lambda _: None))  # checkpoints up to release 0.1.4 have this entry
+        run.keep(files=self.files)
         getattr(trainer.datamodule, "hparams", None)  # created at first use, which would count as a change
         self.training.begin(
             scopes={"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
@@ -570,7 +570,7 @@ class OnOrch(MixedIn):
         self.files.save(write, filepath)
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        self.files.once(lambda: self.checkpoint_io.remove_checkpoint(filepath))
+        self.files.remove(self.checkpoint_io.remove_checkpoint, filepath)
 
 
 def _unless_stand_in(convert: Callable[..., Any], batch: Any, *args: Any, **options: Any) -> Any:

@@ -1,7 +1,7 @@
 """Writing of Lightning's checkpoints by one worker while the others wait, under paths on which all workers agree."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
@@ -42,14 +42,29 @@ def _path_settings(callback: Any) -> dict[str, str]:
 class Files:
     """The coordinator of the Trainer's checkpoint files, which one worker writes.
 
+    Its state lists the files that training has saved so far. Any other file that the job has written is from steps that
+    run again, so its name is free. Lightning would otherwise save a second file, whose name ends in "-v1".
+
     Args:
         run: The orch run.
         is_shared: Returns whether the workers can currently wait for each other in a collective call.
     """
 
+    changes_in_passes = False
+    may_differ = True  # the script may save only on the main worker
+
     def __init__(self, run: Run, is_shared: Callable[[], bool]) -> None:
         self._run = run
         self._is_shared = is_shared
+        self._saved: set[str] = set()
+        self._knows_all = True  # false after a checkpoint of a release that has no such list
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"saved_paths": sorted(self._saved), "knows_all": self._knows_all}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._saved = {*state.get("saved_paths", ())}
+        self._knows_all = state.get("knows_all", False)
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.
@@ -67,6 +82,11 @@ class Files:
             return str(path)
 
         warn_of_other_path(self._run, path, self.once(act))
+        self._saved.add(os.path.relpath(path))
+
+    def remove(self, delete: Callable[[Any], None], path: Any) -> None:
+        self.once(lambda: delete(path))
+        self._saved.discard(os.path.relpath(path))
 
     def once(self, act: Callable[[], Any]) -> Any:
         if self._is_shared():
@@ -77,6 +97,8 @@ class Files:
         """Return whether a checkpoint's name is taken. This replaces the method `file_exists` of `callback`."""
 
         def look() -> bool:
-            return bool(callback._fs.exists(filepath))
+            is_unsaved = self._knows_all and os.path.relpath(filepath) not in self._saved
+            is_repeated = is_unsaved and adapter_session(self._run).outputs.has_written(str(filepath))
+            return not is_repeated and bool(callback._fs.exists(filepath))
 
         return bool(self._run.once(look)) if self._is_shared() else look()

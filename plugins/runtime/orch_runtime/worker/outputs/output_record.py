@@ -47,6 +47,7 @@ class Use(IntFlag):
     MOVED_IN_SETUP = auto()  # the new name of something that is older than the job
     CLOSED = auto()  # an UNWATCHED file that the main worker had closed when a later step began
     REOPENED = auto()  # written again after it was CLOSED
+    REPEATED = auto()  # a LOG with rows of code that runs again with its step, unlike a report to a framework's logger
 
 
 class OutputRecord:

@@ -436,6 +436,14 @@ class ScriptOutputs:
         return "" if self._block is None else self._block.obstacle(name, self._position.step())
 
     @unobserved()
+    def has_written(self, path: str) -> bool:
+        """Return whether any run of this job has created the file `path` during its training."""
+        if not self._is_watching:
+            return False
+        self._record.refresh()
+        return Use.CREATED | Use.WRITTEN in self._record.use_of(os.path.realpath(path))
+
+    @unobserved()
     def main_only_files(self, *, unwatched: bool) -> str:
         """Return the names of the files that only the main worker, `w0`, writes, as text for a warning.
 
@@ -488,7 +496,7 @@ class ScriptOutputs:
         # Running members may be appending to the logs of `run.once`.
         of_any_worker = {*record.paths(Use.LOG)} - {*direct} if self._position.has_restored() else ()
         rewound = {path for path in (*of_main, *of_any_worker) if self._logs.rewind(path, earlier)}
-        return [path for path in direct if path not in rewound]
+        return [path for path in direct if path not in rewound and Use.REPEATED in record.use_of(path)]
 
     def _observe(self, event: FileEvent) -> None:
         if not self._is_watching:
@@ -513,7 +521,10 @@ class ScriptOutputs:
             if is_script and event.operation in OPENS and not self._position.is_training():
                 self.before_final_write()
             if is_script and self.main_progress is not None and self._position.is_training():
-                is_undone = self._updates.record(event, self._logs.point, was_read=self.main_progress.has_read(event))
+                was_read = self.main_progress.has_read(event)
+                # A log returns to its marks instead, and the reports to a framework's loggers are never repeated.
+                is_log = Use.LOG in self._record.use_of(path) or self._training.manner == Use.DIRECT
+                is_undone = not is_log and self._updates.record(event, self._logs.point, was_read=was_read)
                 self.main_progress.observe(event, is_undone=is_undone)
             if is_script and self._block is not None:
                 if self._block.present is None and not self._position.is_training():

@@ -210,6 +210,7 @@ class TrainingWrites:
         if self._block is not None and Use.UNWATCHED in use:
             if Use.LOG in use:
                 self._block.note_log(self._position.step())
+                use |= Use.REPEATED
             if self._block.present is not None or self.is_announced:
                 use &= ~Use.UNWATCHED
             elif Use.CLOSED in self._record.use_of(path):

@@ -11,6 +11,7 @@ import os
 import shutil
 import sqlite3
 import sys
+import traceback
 import weakref
 import zlib
 from collections import defaultdict
@@ -21,15 +22,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from orch_runtime.local.kept_files import shown
+from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.interrupted_block import FailAtEnd
 from orch_runtime.worker.outputs.log_marks import REMOVED
 from orch_runtime.worker.outputs.loop_points import Point
 from orch_runtime.worker.process import result_warnings
+from orch_runtime.worker.user_code.script_code import is_own_module
 
 FILE = "updates.db"
 LARGEST_BYTES = 4 << 20  # of a file whose updates can be undone
 KEPT_BYTES = 64 << 20  # of earlier contents that one process adds; it then drops the oldest
+PASS_ON = ("joblib", "numpy", "omegaconf", "pandas", "torch")  # they write what their caller names
 TOO_LARGE = -1  # in place of a checksum
 NEW_FILES_KEPT = 8  # for each point: code that creates more writes samples or a checkpoint
 
@@ -80,6 +84,8 @@ class UpdatedFiles:
             return False
         if path in self._open:
             return self._open[path] in self._kept or path in self._created
+        if not _is_by_script():
+            return False
         with suppress(OSError, sqlite3.Error):  # a full disk does not end training
             if not os.path.lexists(path):
                 self._too_early.discard(path)
@@ -194,6 +200,16 @@ class UpdatedFiles:
         weakref.finalize(self, database.close)
         database.executescript(_SCHEMA)
         return database
+
+
+def _is_by_script() -> bool:
+    """Return whether the script's own code makes the present call. A library's files must fit its state in memory."""
+    for frame, _ in traceback.walk_stack(None):
+        module = frame.f_globals.get("__name__", "")
+        package = module.partition(".")[0]
+        if not (package in PASS_ON or package in sys.stdlib_module_names or is_orch_module(module)):
+            return is_own_module(module)
+    return False
 
 
 def _content(path: str) -> bytes | None:
