@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from suspension import process_tree
-from take_turns import Gate
+from take_turns import Gate, Turn
 from throughput import SCRIPT, WORKLOADS, run, started
 
 HERE = Path(__file__).parent
@@ -70,7 +70,7 @@ def waiting(orch: Path, script: Sequence[object]) -> Iterator[Gate]:
 
 
 def compare_steps(other: Path, script: Sequence[object], seconds: float) -> dict[str, Any]:
-    turns = []
+    turns: list[list[Turn]] = []
     with waiting(other, script) as before, waiting(OURS, script) as after:
         until = time.monotonic() + seconds
         while len(turns) < FEWEST_PAIRS or time.monotonic() < until:
