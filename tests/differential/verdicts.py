@@ -57,7 +57,7 @@ def judge(case: Case, plain: Run, *jobs: Run) -> Verdict:
     undisturbed: Run | None = None
     unreliable: set[str] = set()  # the subjects in which the undisturbed job itself differs
     for run in jobs:
-        if run is jobs[0] and run.code == REFUSAL_CODE and not run.has_updated:
+        if run.mode in (UNDISTURBED, CRASHED) and run.code == REFUSAL_CODE and not run.has_updated:
             verdict.refusal = f"{run.mode}: {_last_words(run)}"
         elif run.problem or (run.code and FAILS_AT_END not in _last_words(run)):
             verdict.failures.append(f"{run.mode}: {run.problem or f'exit code {run.code}: {_last_words(run)}'}")

@@ -119,14 +119,11 @@ def test_a_file_that_the_interrupted_code_has_read_and_written_back_gets_each_en
     assert torch.load(tmp_path / "done.pt") == [0, 1, 2]
 
 
-def test_a_resume_fails_for_a_doubled_entry_until_the_user_has_corrected_the_file(tmp_path):
+def test_a_resumed_job_inherits_the_doubt_about_a_files_first_entry(tmp_path):
     for options in ((), ("--resume",)):
-        ended = run_job(tmp_path, *options, after_epoch=UPDATE.format(4))
-        assert ended.code == 1, ended.output
-        assert "remove the entry that the file has twice" in ended.summary["failure"]["message"]
-    torch.save([0, 1, 2], tmp_path / "done.pt")
-    ended = run_job(tmp_path, "--resume", after_epoch=UPDATE.format(4))
-    assert ended.code == 0, ended.output
+        summary = run_job(tmp_path, *options, after_epoch=UPDATE.format(4)).summary
+        assert not summary["bit_exact"]
+        assert "code that updates done.pt runs again" in summary["inexact"]
 
 
 HIDDEN_LOGGER = """

@@ -875,7 +875,9 @@ def test_a_read_before_a_joiners_first_point_does_not_keep_later_returns_from_re
 
 def add_entry(entry, style="overwritten"):
     entries = json.loads(read("results.json")) if os.path.exists("results.json") else []
-    Path("results.json" if style == "overwritten" else "new.json").write_text(json.dumps([*entries, entry]))
+    if style == "rotated" and entries and entry % 2:
+        os.replace("results.json", "results.bak")
+    Path("new.json" if style == "renamed" else "results.json").write_text(json.dumps([*entries, entry]))
     if style == "renamed":
         os.replace("new.json", "results.json")
 
@@ -896,14 +898,51 @@ def doubts(monkeypatch):
     return found
 
 
-@pytest.mark.parametrize("style", ["overwritten", "renamed"])
+@pytest.mark.parametrize("style", ["overwritten", "renamed", "rotated"])
 @pytest.mark.parametrize("first", [0, 1, 3, 4])
 def test_steps_that_run_again_add_their_entries_to_a_file_once(job, doubts, first, style):
     update_results(job, range(4), style)
     update_results(job, range(first, 5), style)
     update_results(job, range(2, 6), style)
     assert (read("results.json"), doubts, job.flaws) == ("[0, 1, 2, 3, 4, 5]", [], [])
-    assert read(job.outputs._folder / "removed-rows" / "results.json") == "[0, 1, 2, 3, 4]"
+    copies = sorted((job.outputs._folder / "removed-rows").glob("*-results.json"))
+    assert [*map(read, copies)] == ["[0, 1, 2, 3]"] * (first < 4) + ["[0, 1, 2, 3, 4]"]
+
+
+def test_a_resume_in_a_copy_of_the_project_undoes_only_the_copys_updates(job, tmp_path_factory, monkeypatch):
+    update_results(job, range(4))
+    original = Path.cwd()
+    monkeypatch.chdir(copy := shutil.copytree(original, tmp_path_factory.mktemp("copy") / "project"))
+    job.folder = copy / job.folder.relative_to(original)
+    update_results(job, range(2, 3))
+    assert (read(original / "results.json"), read("results.json")) == ("[0, 1, 2, 3]", "[0, 1, 2]")
+
+
+def test_a_link_that_the_loop_renews_is_no_update_of_its_target(job):
+    with job.worker(is_adapted=False):
+        for step in range(3):
+            job.reach(step)
+            Path(f"{step}.pt").write_text(str(step))
+            try:
+                os.symlink(f"{step}.pt", "latest.pt")
+            except FileExistsError:
+                os.remove("latest.pt")
+                os.symlink(f"{step}.pt", "latest.pt")
+    job.start_again(resumes=True)
+    update_results(job, range(1, 1))
+    assert [read(f"{step}.pt") for step in range(3)] == ["0", "1", "2"]
+
+
+def test_an_entry_that_another_job_has_added_after_a_crash_within_an_update_stays(job, doubts):
+    with job.worker(is_adapted=False, is_killed=True):
+        for step in range(3):
+            job.reach(step)
+            add_entry(step)
+    add_entry("other")
+    os.utime("results.json", (later := time.time() + updated_files.WRITING_S, later))
+    job.start_again(resumes=True)
+    update_results(job, range(1, 1))
+    assert (read("results.json"), len(doubts)) == ('[0, 1, 2, "other"]', 1)
 
 
 def test_an_update_of_a_file_that_is_too_large_to_keep_must_not_run_twice(job, monkeypatch):
@@ -948,13 +987,13 @@ def test_an_update_whose_earlier_content_is_not_kept_is_named(job, doubts, monke
 
 
 @pytest.mark.parametrize("is_doubled", [True, False])
-def test_the_repeated_code_of_a_files_first_entry_fails_the_job_only_if_it_changes_the_file(job, is_doubled):
+def test_the_repeated_code_of_a_files_first_entry_is_named_only_if_it_changes_the_file(job, doubts, is_doubled):
     update_results(job, range(1))
     with job.worker(is_adapted=False):
         job.reach(0)
         add_entry(0) if is_doubled else Path("results.json").write_text(read("results.json"))
         job.reach(1)
-    assert ["remove the entry that the file has twice" in flaw for flaw in job.flaws] == [True] * is_doubled
+    assert ["the file that it had created itself" in doubt for doubt in doubts] == [True] * is_doubled
 
 
 def test_a_log_that_the_user_has_edited_is_left_alone(job):

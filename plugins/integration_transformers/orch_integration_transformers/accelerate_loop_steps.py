@@ -269,10 +269,12 @@ class CustomLoops:
         if self.epochs.are_counted:
             return
         self.epochs.note_request(frame)
-        if not reader.is_for:
-            self.training.objects.scopes |= scopes_of(frame)  # a helper function has a new frame in each step
-            if not self._is_asking:
-                self._unrestored.note_request(self.epochs.outer_name, place_of(frame))
+        if reader.is_for:
+            self._unrestored.note_request(self.epochs.outer_name, None)
+            return
+        self.training.objects.scopes |= scopes_of(frame)  # a helper function has a new frame in each step
+        if not self._is_asking:
+            self._unrestored.note_request(self.epochs.outer_name, place_of(frame))
 
     def _continue(self, frame: FrameType, reader: Reader) -> None:
         """Finish restoring the loop positions at the first batch after a state was loaded, and check for gaps."""

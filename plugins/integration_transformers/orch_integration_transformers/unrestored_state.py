@@ -1,7 +1,6 @@
 """The checks for state in an Accelerate loop that a new or resumed worker cannot restore."""
 
 import ast
-from collections.abc import Hashable
 from itertools import takewhile
 from typing import Any
 
@@ -29,6 +28,8 @@ MISPLACED = (
 )
 LONGEST_ITERATION = 64  # batches for which joins, stops and checkpoints wait
 
+type CallPlace = tuple[tuple[str, int], ...]  # files and lines, from the innermost call
+
 
 class UnrestoredState:
     """A record of the iterators and loop positions in an Accelerate script that orch cannot restore.
@@ -40,17 +41,23 @@ class UnrestoredState:
 
     def __init__(self, training: Training) -> None:
         self._training = training
-        self._first_places: dict[str, Hashable] = {}
+        self._latest: tuple[str, CallPlace | None] = "", None  # the arguments of `note_request`
         self._iterators: list[tuple[Any, ...]] = []
         self.taken = 0
 
-    def note_request(self, loop: str, place: Hashable) -> None:
+    def note_request(self, loop: str, place: CallPlace | None) -> None:
         """Record that the script asks for a batch at `place`, in the outermost loop named `loop`.
 
-        The job's state is not taken until the script is back at its first such place. That may never happen, as after a
-        warm-up, so the wait is limited.
+        `place` is None for a `for` statement. An iteration begins where the script has gone back to an earlier line,
+        which a new worker sees like all others. The job's state is not taken in between. The script may never go back,
+        as after a warm-up, so that wait is limited.
         """
-        self.taken = 0 if self._first_places.setdefault(loop, place) == place else self.taken + 1
+        earlier_loop, earlier = self._latest
+        self._latest = loop, place
+        if place is None or earlier is None or loop != earlier_loop or place[::-1] < earlier[::-1]:
+            self.taken = 0
+        elif self.taken or place != earlier:
+            self.taken += 1
         if self._training.ranks <= 1:  # otherwise the accumulation of gradients decides
             self._training.session.accumulation.is_open = 0 < self.taken <= LONGEST_ITERATION
 

@@ -140,7 +140,7 @@ class ScriptOutputs:
         self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
         self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
-        self._updates = UpdatedFiles(folder, run, self._fail_at_end, first_run=record.began_at)
+        self._updates = UpdatedFiles(folder, record.root, run, first_run=record.began_at)
         self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:

@@ -11,20 +11,20 @@ import os
 import shutil
 import sqlite3
 import sys
+import time
 import traceback
 import weakref
 import zlib
 from collections import defaultdict
 from contextlib import suppress
 from functools import cached_property
-from itertools import pairwise
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
-from orch_runtime.worker.outputs.interrupted_block import FailAtEnd
 from orch_runtime.worker.outputs.log_marks import REMOVED
 from orch_runtime.worker.outputs.loop_points import Point
 from orch_runtime.worker.process import result_warnings
@@ -34,13 +34,15 @@ FILE = "updates.db"
 LARGEST_BYTES = 4 << 20  # of a file whose updates can be undone
 KEPT_BYTES = 64 << 20  # of earlier contents that one process adds; it then drops the oldest
 PASS_ON = ("joblib", "numpy", "omegaconf", "pandas", "torch")  # they write what their caller names
+WRITES = Operation.TRUNCATE, Operation.WRITE, Operation.RENAME
+WRITING_S = 5.0  # an update that a death has interrupted has ended within this time
 TOO_LARGE = -1  # in place of a checksum
 NEW_FILES_KEPT = 8  # for each point: code that creates more writes samples or a checkpoint
 
 _SCHEMA = """
 PRAGMA synchronous = OFF;
 PRAGMA journal_mode = TRUNCATE;
-CREATE TABLE IF NOT EXISTS updates (path, run, step, epoch, place, before, content, after);
+CREATE TABLE IF NOT EXISTS updates (path, run, at, step, epoch, place, before, content, after);
 """
 
 
@@ -51,6 +53,9 @@ class Update(NamedTuple):
     `content` is None if it is too large or too old to keep.
     """
 
+    point: Point
+    row: int
+    at: float  # in Unix seconds
     before: int | None
     content: bytes | None
     after: int | None
@@ -59,20 +64,22 @@ class Update(NamedTuple):
 class UpdatedFiles:
     """The main worker's record of such updates, in the folder `outputs`.
 
-    `run` and `first_run` are the Unix times at which this run and the job have started.
+    Paths are stored relative to `root`, so that a copy of the project leaves the original's files alone. `run` and
+    `first_run` are the Unix times at which this run and the job have started.
     """
 
-    def __init__(self, outputs: Path, run: float, fail_at_end: FailAtEnd, *, first_run: float) -> None:
+    def __init__(self, outputs: Path, root: str, run: float, *, first_run: float) -> None:
         self._outputs = outputs
+        self._root = root
         self._run = run
         self._first_run = first_run - 0.001  # it is rounded
-        self._fail_at_end = fail_at_end
         self._open: dict[str, int] = {}  # the rows of the present point's changes, by path
+        self._moved: dict[str, bytes | None] = {}  # the contents of the files that its code has moved or deleted
         self._kept: dict[int, int] = {}  # the sizes of the contents that this process has added, by row
         self._kept_bytes = 0
         self._created: dict[str, int] = {}  # the rows of the files that training has created and never read, by path
-        self._too_early: set[str] = set()  # of those, the files that exist although their code has yet to run again
-        self._expected: dict[str, int] = {}  # the checksums that the present point's code must leave unchanged
+        self._too_early: dict[str, Point] = {}  # of those, the files whose code has yet to run again, with its point
+        self._expected: dict[str, int] = {}  # the checksums that the present point's code should leave unchanged
 
     def record(self, event: FileEvent, point: Point, *, was_read: bool) -> bool:
         """Record a file operation of the code at `point`, and return whether it can be undone.
@@ -80,34 +87,38 @@ class UpdatedFiles:
         `was_read` says whether that code has read the file.
         """
         path = event.path
-        if event.is_descriptor or event.operation not in (Operation.TRUNCATE, Operation.WRITE, Operation.RENAME):
+        leaving = path if event.operation is Operation.REMOVE and was_read else event.source
+        if leaving and leaving not in self._open:
+            self._moved[leaving] = _content(leaving)
+        if event.is_descriptor or event.link_target or event.operation not in WRITES:
             return False
         if path in self._open:
             return self._open[path] in self._kept or path in self._created
         if not _is_by_script():
             return False
         with suppress(OSError, sqlite3.Error):  # a full disk does not end training
+            if path in self._moved:  # the script has only made room for the new version
+                return self._moved[path] is not None and self._record_update(path, point, self._moved[path])
             if not os.path.lexists(path):
-                self._too_early.discard(path)
-                is_temporary = path in self._created
-                if not was_read and (is_temporary or len(self._open) >= NEW_FILES_KEPT):
-                    return False
-                self._created[path] = self._add(path, point, None, None)
-                return True
+                return self._record_creation(path, point, was_read=was_read)
             if was_read or event.operation is Operation.WRITE:
-                return self._record_update(path, point)
+                return os.path.isfile(path) and self._record_update(path, point, _content(path))
             if path in self._created:  # the script overwrites it without a look
-                self._too_early.discard(path)
+                self._too_early.pop(path, None)
                 self._execute("DELETE FROM updates WHERE rowid = ?", self._created.pop(path))
         return False
 
-    def _record_update(self, path: str, point: Point) -> bool:
-        if not os.path.isfile(path):
+    def _record_creation(self, path: str, point: Point, *, was_read: bool) -> bool:
+        self._too_early.pop(path, None)
+        is_temporary = path in self._created
+        if not was_read and (is_temporary or len(self._open) >= NEW_FILES_KEPT):
             return False
-        content = _content(path)
+        self._created[path] = self._add(path, point, None, None)
+        return True
+
+    def _record_update(self, path: str, point: Point, content: bytes | None) -> bool:
         before = TOO_LARGE if content is None else zlib.crc32(content)
-        if path in self._too_early:
-            self._too_early.remove(path)
+        if self._too_early.pop(path, None) == point:
             self._expected[path] = before
         self._created.pop(path, None)
         row = self._add(path, point, before, content)
@@ -124,16 +135,13 @@ class UpdatedFiles:
     def end_point(self) -> None:
         """Record what the code of the present point has left in the files that it has changed."""
         changed, self._open = self._open, {}
+        self._moved.clear()
         for path, row in changed.items():
             checksum = _checksum(path)
             with suppress(sqlite3.Error):
                 self._execute("UPDATE updates SET after = ? WHERE rowid = ?", checksum, row)
             if self._expected.pop(path, checksum) != checksum:
-                self._fail_at_end(
-                    f"code that runs again has read {shown(path)}, which the same code had created, and has changed "
-                    f"it again: remove the entry that the file has twice",
-                    [path],
-                )
+                _doubt(path, "it has found the file that it had created itself")
 
     def rewind(self, point: Point, *, has_restored: bool) -> None:
         """Give the updated files the contents that they had at `point`, if the job has returned there.
@@ -145,47 +153,46 @@ class UpdatedFiles:
         later = "FROM updates WHERE run >= ? AND (step, epoch, place) >= (?, ?, ?)"
         if not (has_restored or self._execute(f"SELECT 1 {later} AND step > ?", self._first_run, *point, point.step)):
             return
-        updates = defaultdict[str, dict[int, Update]](dict)
-        for row, name, *fields in self._execute(
-            f"SELECT rowid, path, before, content, after {later} ORDER BY rowid", self._first_run, *point
-        ):
-            updates[os.fsdecode(name)][row] = Update(*fields)
-        for path, by_row in updates.items():
-            if all(update.before is None for update in by_row.values()):
+        updates = defaultdict[bytes, list[Update]](list)
+        columns = "path, step, epoch, place, rowid, at, before, content, after"
+        for name, *values in self._execute(f"SELECT {columns} {later} ORDER BY rowid", self._first_run, *point):
+            updates[name].append(Update(Point(*values[:3]), *values[3:]))
+        for name, of_file in updates.items():
+            path = os.path.join(self._root, os.fsdecode(name))
+            if all(update.before is None for update in of_file):
                 # Nothing shows yet that the script reads it, and it may be a marker that is meant to survive.
-                self._created[path] = max(by_row)
-                self._too_early.add(path)
+                self._created[path] = of_file[-1].row
+                self._too_early[path] = of_file[-1].point
                 continue
-            self._undo(path, [*by_row.values()])
-            self._execute(f"DELETE {later} AND path = ?", self._first_run, *point, os.fsencode(path))
+            self._undo(path, of_file)
+            self._execute(f"DELETE {later} AND path = ?", self._first_run, *point, name)
 
     def _undo(self, path: str, updates: list[Update]) -> None:
         first = updates[0]
-        present = Update(_checksum(path), None, None)
-        if present.before == first.before != TOO_LARGE:
+        checksum = _checksum(path)
+        if checksum == first.before != TOO_LARGE or os.path.islink(path):
             return
-        is_own = all(earlier.after in (None, later.before) for earlier, later in pairwise([*updates, present]))
-        if not is_own or (first.before is not None and first.content is None):
-            why = "orch has not kept its earlier content" if is_own else "something else has changed it too"
-            result_warnings.doubt(f"code that updates {shown(path)} runs again, and may add its entries twice: {why}")
-            return
-        copy = self._outputs / REMOVED / os.path.basename(path)
-        copy.parent.mkdir(exist_ok=True)
+        if not _is_unbroken(path, updates, checksum):
+            _doubt(path, "something else has changed it too")
+        elif first.before is not None and first.content is None:
+            _doubt(path, "orch has not kept its earlier content")
+        else:
+            self._set_aside(path)
+            _put_back(path, first.content)
+
+    def _set_aside(self, path: str) -> None:
+        folder = self._outputs / REMOVED
+        folder.mkdir(exist_ok=True)
+        copies = (folder / f"{number}-{os.path.basename(path)}" for number in count(1))
+        copy = next(copy for copy in copies if not copy.exists())
         with suppress(FileNotFoundError):
             shutil.copyfile(path, copy)
-        if first.content is None:
-            Path(path).unlink(missing_ok=True)
-        else:
-            Path(path).write_bytes(first.content)
-        print(
-            f"orch: {shown(path)} had changes from code that runs again; that version is now {shown(str(copy))}",
-            file=sys.stderr,
-            flush=True,
-        )
+            text = f"{shown(path)} had changes from code that runs again; that version is now {shown(str(copy))}"
+            print(f"orch: {text}", file=sys.stderr, flush=True)
 
     def _add(self, path: str, point: Point, before: int | None, content: bytes | None) -> int:
-        values = os.fsencode(path), self._run, *point, before, content
-        [(row,)] = self._execute("INSERT INTO updates VALUES (?, ?, ?, ?, ?, ?, ?, NULL) RETURNING rowid", *values)
+        values = os.fsencode(path.removeprefix(f"{self._root}/")), self._run, time.time(), *point, before, content
+        [(row,)] = self._execute("INSERT INTO updates VALUES (?, ?, ?, ?, ?, ?, ?, ?, NULL) RETURNING rowid", *values)
         self._open[path] = row
         return int(row)
 
@@ -200,6 +207,32 @@ class UpdatedFiles:
         weakref.finalize(self, database.close)
         database.executescript(_SCHEMA)
         return database
+
+
+def _doubt(path: str, why: str) -> None:
+    result_warnings.doubt(f"code that updates {shown(path)} runs again, and may add its entries twice: {why}")
+
+
+def _is_unbroken(path: str, updates: list[Update], checksum: int | None) -> bool:
+    """Return whether the `updates` alone have led to the file `path`, which has `checksum` now."""
+    last = updates[-1]
+    if not all(earlier.after in (None, later.before) for earlier, later in pairwise(updates)):
+        return False
+    if last.after is not None:
+        return last.after == checksum
+    return checksum is None or os.path.getmtime(path) < last.at + WRITING_S
+
+
+def _put_back(path: str, content: bytes | None) -> None:
+    """Give the file `path` this `content` in one step, or delete it for None."""
+    if content is None:
+        Path(path).unlink(missing_ok=True)
+        return
+    part = Path(f"{path}.orch-part")
+    part.write_bytes(content)
+    with suppress(FileNotFoundError):
+        shutil.copymode(path, part)
+    part.replace(path)
 
 
 def _is_by_script() -> bool:

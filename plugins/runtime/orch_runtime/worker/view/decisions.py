@@ -11,7 +11,9 @@ import functools
 import json
 import os
 import sys
+import zlib
 from collections.abc import Callable, Mapping, Sequence
+from itertools import starmap
 from typing import Any, Final, cast
 
 from orch_core.contracts.errors import LoopError
@@ -201,7 +203,7 @@ class Decisions:
         )
         if sum(known.startswith(FLAW) for known in self._known) < FLAWS_KEPT:
             if files:
-                self.record(FILES_OF + name, [*files])
+                self.record(FILES_OF + name, {path: _beginning(path) for path in files})
             self.record(name, self._setting.worker)
             if not self._is_local:
                 self._bridge.await_decision(name, FLAW_DELIVERY_S)
@@ -219,7 +221,7 @@ class Decisions:
     def inherit_findings(self, origin: Manifest | None) -> None:
         """Take over the errors and doubts of the checkpoint `origin`, from which this run continues."""
         if origin is not None and SETUP in origin:
-            for name, text in _without_corrected_flaws(origin[SETUP]["decisions"], origin).items():
+            for name, text in _without_corrected_flaws(origin[SETUP]["decisions"], self._setting.started_at).items():
                 if name.startswith(FINDINGS):
                     self.record(name, _decoded(text))
 
@@ -252,9 +254,9 @@ class Decisions:
             return self._settle(SETUP, new)
         manifest, goes_back = origin
         before: dict[str, Any] = manifest.get(SETUP, new | {"earlier_release": True})
-        before = before | {"decisions": _without_corrected_flaws(before["decisions"], manifest)}
+        before = before | {"decisions": _without_corrected_flaws(before["decisions"], self._setting.started_at)}
         for name, text in before["decisions"].items():
-            if name.startswith(WARNING):  # it still applies to the state that this run has started from
+            if name.startswith((WARNING, *FINDINGS)):  # it still applies to the state that this run has started from
                 self.record(name, _decoded(text))
         new["decisions"] = {name: text for name, text in before["decisions"].items() if name.startswith(STATE_PREFIX)}
         continues = manifest.get("args") == self._run_metadata["args"] and not goes_back
@@ -262,19 +264,25 @@ class Decisions:
         return self._settle(SETUP, inherited | {"is_resumed": True})
 
 
-def _without_corrected_flaws(decisions: Mapping[str, str], manifest: Manifest) -> dict[str, str]:
-    """Return the `decisions` of a checkpoint, except for errors about files that have been edited since.
+def _without_corrected_flaws(decisions: Mapping[str, str], started_at: float) -> dict[str, str]:
+    """Return the `decisions` of a checkpoint, except for errors about logs that the user has edited since.
 
-    Only a run's last checkpoint shows that, because the script goes on writing after any other.
+    The script only appends to them. But its set-up may empty them for a moment after the run has `started_at`.
     """
 
-    def is_edited(path: str) -> bool:
-        return manifest.get("last", False) and os.path.exists(path) and os.path.getmtime(path) > manifest["written_at"]
+    def is_edited(path: str, earlier: list[int]) -> bool:
+        return os.path.exists(path) and os.path.getmtime(path) < started_at and _beginning(path, earlier[0]) != earlier
 
-    corrected = {
-        name for name in decisions if name.startswith(FILES_OF) and all(map(is_edited, _decoded(decisions[name])))
-    }
+    files = {name: _decoded(text) for name, text in decisions.items() if name.startswith(FILES_OF)}
+    corrected = {name for name, of_flaw in files.items() if all(starmap(is_edited, of_flaw.items()))}
     return {name: text for name, text in decisions.items() if corrected.isdisjoint((name, FILES_OF + name))}
+
+
+def _beginning(path: str, size: int = -1) -> list[int]:
+    """Return the length and the checksum of a file's first `size` bytes, by default all."""
+    with open(path, "rb") as file:
+        content = file.read(size)
+    return [len(content), zlib.crc32(content)]
 
 
 def _encoded(value: object) -> str:
