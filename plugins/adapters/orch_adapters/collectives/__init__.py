@@ -6,5 +6,5 @@ correctly causes an error or a warning.
 * During a pass, the values of the other ranks do not exist yet. :mod:`.calls` records the call, and :mod:`.influence`
   tests whether its result affects training.
 * After the backward pass, :mod:`.rank_values` provides the value that each rank has computed.
-* :mod:`.group_test` notices code that skips its collectives because there is no process group.
+* :mod:`.group_test` extends that test to code that skips its collectives because there is no process group.
 """

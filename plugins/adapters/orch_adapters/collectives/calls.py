@@ -14,6 +14,7 @@ from orch_runtime.api.training import AdapterSession
 
 TESTED_STEPS = (1, 10, 100, 1000, 10_000)  # a warm-up may keep a call's result out of the first losses
 TESTED = "#tested "  # the prefix of the job decision that records that a call has been tested
+GUARD = "torch.distributed.is_initialized"  # it stands for the collectives that it guards
 
 _current: Collectives | None = None
 
@@ -94,8 +95,14 @@ class Collectives:
         rank's tensor `own`, followed by made-up tensors for the others.
         """
         self.reached.add(call)
-        if self._other_ranks is OtherRanks.ABSENT:
-            return None
+        return self.made_up_values(own, ranks) if self.has_made_up_ranks else None
+
+    @property
+    def has_made_up_ranks(self) -> bool:
+        """Whether a test is running in which collectives get made-up values for the other ranks."""
+        return self._other_ranks is not OtherRanks.ABSENT
+
+    def made_up_values(self, own: Tensor, ranks: int) -> list[Tensor]:
         other = _simulated_value(own.detach(), self._other_ranks)
         return [own, *[other] * (ranks - 1)]
 

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from orch_adapters.collectives.calls import Collectives, OtherRanks
+from orch_adapters.collectives.calls import GUARD, Collectives, OtherRanks
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_runtime.api.training import AdapterSession, Generators, device_generator_state, set_device_generator_state
 from orch_runtime.api.trials import Outcome, TrialRun, is_close, magnitude
@@ -47,7 +47,12 @@ class InfluenceTest:
     def run(self, ranks: int, *, is_possible: bool) -> None:
         """Test whether the script's collectives affect its results, and raise NeedsTorchrun if they do."""
         problem = f"{_listed(self._calls)} gets the value of only one of {ranks} ranks before the backward pass"
+        guards = [call for call in self._calls if call.startswith(GUARD)]
+        if guards:
+            problem = f"{_listed(guards)} is false, so the loss skips the code for the other ones of {ranks} ranks"
         runs = self._compute_all() if is_possible else None
+        if runs is None and guards and is_possible:
+            raise NeedsTorchrun(f"{problem}, and orch cannot run that code to see whether it matters", ranks)
         if runs is None:
             self._session.warn(f"{problem}. If the weights depend on its result, use `orch torchrun`")
             return

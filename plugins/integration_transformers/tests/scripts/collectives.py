@@ -4,6 +4,7 @@ import os
 import sys
 
 import torch
+import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.utils import broadcast, gather_object
 from torch.distributed import is_initialized
@@ -32,8 +33,16 @@ for _ in range(2):
             loss = loss * accelerator.num_processes / early_total
         elif FORM == "wrong if ranks differ":
             loss = loss / early_mean
-        elif FORM == "doubtful" and not is_initialized():
-            loss = loss / 2
+        elif FORM == "guarded" and is_initialized():
+            negatives = [torch.empty_like(mask) for _ in range(dist.get_world_size())]
+            dist.all_gather(negatives, mask)
+            loss = loss + (errors @ torch.cat(negatives).T).mean()
+        elif FORM == "guarded and unknown" and is_initialized():
+            dist.all_gather_object([None, None], loss.item())
+        guarded_mean = mean.clone()
+        if dist.is_initialized():
+            dist.all_reduce(guarded_mean, op=dist.ReduceOp.SUM)
+            guarded_mean /= dist.get_world_size()
         accelerator.backward(loss)
         per_rank = accelerator.reduce(tokens, "mean")
         for parameter in model.parameters():
@@ -42,7 +51,7 @@ for _ in range(2):
         optimizer.zero_grad()
         seen += [early_mean, early_total, per_rank, accelerator.gather(tokens).sum(), accelerator.gather(count)]
         seen += [accelerator.reduce(mean, "sum"), accelerator.gather(mean.repeat(2)), accelerator.reduce(count, "max")]
-        seen += [accelerator.gather(mask), accelerator.gather_for_metrics(mask.sum(1))]
+        seen += [accelerator.gather(mask), accelerator.gather_for_metrics(mask.sum(1)), guarded_mean]
         if FORM == "doubtful":
             accelerator.reduce(count + 1, "sum")
             gather_object([os.getpid()])
