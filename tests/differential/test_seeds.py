@@ -1,6 +1,7 @@
 """The short form of the differential test: one script of each kind holds, and faults that are put back are found."""
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -81,6 +82,16 @@ def test_a_script_that_was_written_for_one_process_gives_its_results(kind, tmp_p
     idioms = [cases.IDIOMS[name] for name in ("row_without_main_test", "best_model_as_a_copy", *OF_ONE_PROCESS[kind])]
     case = cases.Case(kind, idioms, kill=cases.Point("w0", "step", 7), stop=cases.Point("w0", "step", 6))
     verdict = examine(case, tmp_path, [KILLED, RESUMED])
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
+@pytest.mark.parametrize(
+    ("kind", "slot"), thorough_except(product(OF_ONE_PROCESS, ["w0", "w1"]), [("accelerate", "w1")])
+)
+def test_a_log_that_every_worker_opens_has_each_line_once(kind, slot, tmp_path):
+    idioms = [cases.IDIOMS["logger_on_every_worker"], cases.IDIOMS["table_open_on_every_worker"]]
+    case = cases.Case(kind, idioms, kill=cases.Point(slot, "step", 7), stop=cases.Point("w0", "step", 6))
+    verdict = examine(case, tmp_path, [KILLED])
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 

@@ -150,6 +150,35 @@ def test_a_log_has_one_row_for_each_step(tmp_path, case):
     assert rows(tmp_path) == STEP_ROWS, ended.output
 
 
+LOGS_EVERYWHERE = """
+import logging
+import torch
+import orch_core as orch
+
+logging.basicConfig(filename="rows", filemode="w", level=logging.INFO, format="%(message)s")
+logging.info("begins")
+run = orch.init()
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+for epoch in run.epochs(3):
+    for x in run.loader(torch.arange(16.0)[:, None] / 16, batch_size=4):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+        logging.info(run.step)
+"""
+
+
+@pytest.mark.parametrize("victim", thorough_except(["w0.1", "w1.1"], in_ci=["w0.1"]))
+def test_a_log_that_every_worker_opens_has_the_lines_of_one_process(tmp_path, victim):
+    (script := tmp_path / "train.py").write_text(LOGS_EVERYWHERE)
+    with LiveJob(tmp_path, script, workers=2, env={"ORCH_FAILPOINTS": f"applied:6:kill@{victim}"}) as job:
+        ended = job.finish()
+    assert (ended.code, ended.summary["warnings"], len(ended.summary["recoveries"])) == (0, [], 1), ended.output
+    assert rows(tmp_path) == ["begins", *STEP_ROWS], ended.output
+
+
 @pytest.mark.thorough
 def test_calls_of_run_once_that_only_the_main_worker_can_make_happen_once(tmp_path):
     before_epoch = "run.once(lambda: row(f'a{epoch}'))\nrun.once(lambda: [row(f'b{epoch}'), die(0)] and None)"

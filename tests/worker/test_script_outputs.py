@@ -4,13 +4,15 @@ import gc
 import glob
 import gzip
 import json
+import logging.handlers
 import multiprocessing
 import os
 import pickle
 import shutil
+import sqlite3
 import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -23,7 +25,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
-from orch_runtime.worker.outputs import differences, doubled_rows, updated_files
+from orch_runtime.worker.outputs import differences, doubled_rows, shared_logs, updated_files
 from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
@@ -52,6 +54,7 @@ class Job:
             spec=JobSpec(name=self.folder.name, script="train.py", resume=self.resume, **self.options),
             started_at=self.started_at,
             worker=f"{slot}.{self.lives}",
+            process=f"{slot}.{self.lives}",
             local_rank=0,
             generation=0,
         )
@@ -873,6 +876,12 @@ def test_a_read_before_a_joiners_first_point_does_not_keep_later_returns_from_re
     assert (read("log").split(), job.warnings) == (["header", "0", "1"], [])
 
 
+UPDATED_TWICE = (
+    "code that updates results.json has run twice, and orch could not undo its first run, so entries may be there "
+    "twice: correct that file"
+)
+
+
 def add_entry(entry, style="overwritten"):
     entries = json.loads(read("results.json")) if os.path.exists("results.json") else []
     if style == "rotated" and entries and entry % 2:
@@ -891,20 +900,13 @@ def update_results(job, steps, style="overwritten"):
     job.start_again(resumes=True)
 
 
-@pytest.fixture
-def doubts(monkeypatch):
-    found = []
-    monkeypatch.setattr(result_warnings, "doubt", found.append)
-    return found
-
-
 @pytest.mark.parametrize("style", ["overwritten", "renamed", "rotated"])
 @pytest.mark.parametrize("first", [0, 1, 3, 4])
-def test_steps_that_run_again_add_their_entries_to_a_file_once(job, doubts, first, style):
+def test_steps_that_run_again_add_their_entries_to_a_file_once(job, first, style):
     update_results(job, range(4), style)
     update_results(job, range(first, 5), style)
     update_results(job, range(2, 6), style)
-    assert (read("results.json"), doubts, job.flaws) == ("[0, 1, 2, 3, 4, 5]", [], [])
+    assert (read("results.json"), job.flaws) == ("[0, 1, 2, 3, 4, 5]", [])
     copies = sorted((job.outputs._folder / "removed-rows").glob("*-results.json"))
     assert [*map(read, copies)] == ["[0, 1, 2, 3]"] * (first < 4) + ["[0, 1, 2, 3, 4]"]
 
@@ -933,7 +935,7 @@ def test_a_link_that_the_loop_renews_is_no_update_of_its_target(job):
     assert [read(f"{step}.pt") for step in range(3)] == ["0", "1", "2"]
 
 
-def test_an_entry_that_another_job_has_added_after_a_crash_within_an_update_stays(job, doubts):
+def test_an_entry_that_another_job_has_added_after_a_crash_within_an_update_stays(job):
     with job.worker(is_adapted=False, is_killed=True):
         for step in range(3):
             job.reach(step)
@@ -941,8 +943,8 @@ def test_an_entry_that_another_job_has_added_after_a_crash_within_an_update_stay
     add_entry("other")
     os.utime("results.json", (later := time.time() + updated_files.WRITING_S, later))
     job.start_again(resumes=True)
-    update_results(job, range(1, 1))
-    assert (read("results.json"), len(doubts)) == ('[0, 1, 2, "other"]', 1)
+    update_results(job, range(1, 2))
+    assert (read("results.json"), job.flaws) == ('[0, 1, 2, "other", 1]', [UPDATED_TWICE])
 
 
 def test_an_update_of_a_file_that_is_too_large_to_keep_must_not_run_twice(job, monkeypatch):
@@ -961,7 +963,7 @@ def test_a_new_job_leaves_the_entries_of_an_earlier_one(job):
 
 
 @pytest.mark.parametrize("before", [2, 4])
-def test_a_file_that_another_job_updates_too_loses_no_entry(job, doubts, before):
+def test_a_file_that_another_job_updates_too_loses_no_entry(job, before):
     with job.worker(is_adapted=False):
         for step in range(5):
             job.reach(step)
@@ -970,30 +972,111 @@ def test_a_file_that_another_job_updates_too_loses_no_entry(job, doubts, before)
             add_entry(step) if step < 4 else None
     entries = read("results.json")
     job.start_again(resumes=True)
-    update_results(job, range(1, 1))
-    assert read("results.json") == entries
-    assert doubts == [
-        "code that updates results.json runs again, and may add its entries twice: something else has changed it too"
-    ]
+    update_results(job, range(1, 2))
+    assert (json.loads(read("results.json")), job.flaws) == ([*json.loads(entries), 1], [UPDATED_TWICE])
 
 
 @pytest.mark.parametrize("limit", ["KEPT_BYTES", "LARGEST_BYTES"])
-def test_an_update_whose_earlier_content_is_not_kept_is_named(job, doubts, monkeypatch, limit):
+def test_a_repeated_update_whose_earlier_content_is_not_kept_is_an_error(job, monkeypatch, limit):
     monkeypatch.setattr(updated_files, limit, 10)
     update_results(job, range(7))
-    update_results(job, range(5, 5))
-    assert read("results.json") == "[0, 1, 2, 3, 4, 5, 6]"
-    assert "orch has not kept its earlier content" in doubts[0]
+    update_results(job, range(5, 6))
+    assert (read("results.json"), job.flaws) == ("[0, 1, 2, 3, 4, 5, 6, 5]", [UPDATED_TWICE])
 
 
+@pytest.mark.parametrize("entries", [1, 7])
 @pytest.mark.parametrize("is_doubled", [True, False])
-def test_the_repeated_code_of_a_files_first_entry_is_named_only_if_it_changes_the_file(job, doubts, is_doubled):
-    update_results(job, range(1))
+def test_an_update_that_is_not_undone_is_an_error_only_if_it_changes_the_file(job, monkeypatch, entries, is_doubled):
+    monkeypatch.setattr(updated_files, "LARGEST_BYTES", 10)
+    update_results(job, range(entries))
     with job.worker(is_adapted=False):
-        job.reach(0)
+        job.reach(entries - 1)
         add_entry(0) if is_doubled else Path("results.json").write_text(read("results.json"))
+        job.reach(entries)
+        add_entry("new")
+        job.reach(entries + 1)
+    assert job.flaws == [UPDATED_TWICE] * is_doubled
+
+
+@pytest.mark.parametrize("lost_at", [1, 2, 3])
+def test_an_update_that_a_full_disk_has_left_unrecorded_is_not_doubled_silently(job, monkeypatch, lost_at):
+    add = updated_files.UpdatedFiles._add
+
+    def add_unless_full(self, path, point, *rest):
+        if point.step == lost_at and not job.resume:
+            raise sqlite3.OperationalError("database or disk is full")
+        return add(self, path, point, *rest)
+
+    monkeypatch.setattr(updated_files.UpdatedFiles, "_add", add_unless_full)
+    update_results(job, range(4))
+    update_results(job, range(1, 4))
+    assert {*job.flaws} == {UPDATED_TWICE}
+
+
+@pytest.fixture
+def is_one_script(monkeypatch):
+    monkeypatch.setattr(shared_logs, "tells_workers_apart", lambda: False)  # it would search the tests' modules
+
+
+def log_with(handler, job, name):
+    with closing(handler):
+        handler.emit(logging.makeLogRecord({"msg": f"{name}-begins"}))
+        job.reach(0)
+        handler.emit(logging.makeLogRecord({"msg": f"{name}-trains"}))
         job.reach(1)
-    assert ["the file that it had created itself" in doubt for doubt in doubts] == [True] * is_doubled
+
+
+@pytest.mark.usefixtures("is_one_script")
+@pytest.mark.parametrize("options", [{"mode": "w"}, {"mode": "a"}, {"delay": True}])
+def test_the_lines_that_another_worker_logs_to_the_main_workers_file_go_to_the_jobs_folder(job, options):
+    for slot in ("w0", "w1"):
+        with job.worker(slot, is_adapted=False):
+            log_with(logging.FileHandler("log", **options), job, slot)
+    own = job.outputs._folder / "other-workers" / "w1.2" / "log"
+    assert (read("log").split(), read(own).split()) == (["w0-begins", "w0-trains"], ["w1-begins", "w1-trains"])
+    assert job.warnings == []
+
+
+@pytest.mark.parametrize(("mode", "kept"), [("w", []), ("a", ["old"])])
+def test_a_log_that_only_another_worker_opens_gets_all_its_lines(job, mode, kept):
+    Path("log").write_text("old\n")
+    with job.worker("w1", is_adapted=False):
+        log_with(logging.FileHandler("log", mode), job, "w1")
+    assert read("log").split() == [*kept, "w1-begins", "w1-trains"]
+
+
+@pytest.mark.parametrize(("mode", "others"), [("a", ["w1-begins", "w1-trains"]), ("w", [])])
+def test_workers_that_the_script_tells_apart_share_a_log_if_they_append_to_it(job, monkeypatch, mode, others):
+    monkeypatch.setattr(shared_logs, "tells_workers_apart", lambda: True)
+    for slot in ("w0", "w1"):
+        with job.worker(slot, is_adapted=False):
+            log_with(logging.FileHandler("log", mode), job, slot)
+    assert read("log").split() == ["w0-begins", "w0-trains", *others]
+
+
+def test_another_workers_handler_does_not_rotate_the_main_workers_files(job):
+    with job.worker("w0"):
+        log_with(logging.FileHandler("log"), job, "w0")
+    with job.worker("w1"):
+        log_with(logging.handlers.RotatingFileHandler("log", maxBytes=15, backupCount=1), job, "w1")
+    assert (glob.glob("log*"), read("log").split()) == (["log"], ["w0-begins", "w0-trains"])
+
+
+@pytest.mark.parametrize(("mode", "rows"), [("a", ["w0"]), ("a+", ["w0", "w1"])])
+def test_a_file_that_the_setups_leave_open_gets_the_main_workers_rows_unless_it_is_read_too(job, mode, rows):
+    for slot in ("w0", "w1"):
+        with job.worker(slot), open("rows", mode) as file:
+            job.reach(0)
+            print(slot, file=file)
+    assert read("rows").split() == rows
+
+
+@pytest.mark.parametrize(("since_s", "is_own"), [(-10, True), (10, False)])
+def test_a_file_from_before_the_present_experiment_does_not_count_as_written_by_it(job, since_s, is_own):
+    with job.worker() as outputs:
+        job.train()
+        torch.save(1, "epoch=1.ckpt")
+        assert outputs.has_written("epoch=1.ckpt", since=time.time() + since_s) == is_own
 
 
 def test_a_log_that_the_user_has_edited_is_left_alone(job):

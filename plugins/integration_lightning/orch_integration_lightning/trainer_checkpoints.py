@@ -42,8 +42,9 @@ def _path_settings(callback: Any) -> dict[str, str]:
 class Files:
     """The coordinator of the Trainer's checkpoint files, which one worker writes.
 
-    Its state lists the files that training has saved so far. Any other file that the job has written is from steps that
-    run again, so its name is free. Lightning would otherwise save a second file, whose name ends in "-v1".
+    Its state lists the files that training has saved so far. Any other file that the same experiment has written is
+    from steps that run again, so its name is free. Lightning would otherwise save a second file, whose name ends in
+    "-v1". A resume from an older checkpoint begins a new experiment, which leaves the old one's files alone.
 
     Args:
         run: The orch run.
@@ -98,7 +99,8 @@ class Files:
 
         def look() -> bool:
             is_unsaved = self._knows_all and os.path.relpath(filepath) not in self._saved
-            is_repeated = is_unsaved and adapter_session(self._run).outputs.has_written(str(filepath))
+            session = adapter_session(self._run)
+            is_repeated = is_unsaved and session.outputs.has_written(str(filepath), since=session.decisions.began_at)
             return not is_repeated and bool(callback._fs.exists(filepath))
 
         return bool(self._run.once(look)) if self._is_shared() else look()

@@ -49,5 +49,7 @@ module = Net()
 loader = torch.utils.data.DataLoader(torch.randn(16, 4), batch_size=4, shuffle=True)
 torch.rand(number)
 saver = ModelCheckpoint(f"runs/{number}", f"run{number}-{{epoch}}")
+if "SAVES_ALL" in os.environ:
+    saver = ModelCheckpoint("saves", "{epoch}", save_top_k=-1)
 lightning.Trainer(max_epochs=4, logger=False, callbacks=[saver]).fit(module, loader)
 Path("best").write_text(saver.best_model_path)

@@ -148,7 +148,7 @@ class MainCode:
 
     def _unannounced_files(self) -> str:
         has_others = self._setting.spec.workers > 1 or self._steps.members > 1
-        return self._outputs.unannounced_files() if self._was_read and has_others else ""
+        return self._outputs.unannounced_files(has_test=self._was_read) if has_others else ""
 
     # ---------------------------------------------------------------- on a new main worker
 

@@ -118,6 +118,22 @@ class OpenWriters:
         """The sizes of the open files at the last flush."""
         return dict(self._sizes)
 
+    def flags_of(self, path: str) -> int:
+        """Return the flags, such as `os.O_APPEND`, with which the script has opened a file that is in `buffered`."""
+        return fcntl.fcntl(self._objects_of(path)[0], fcntl.F_GETFL)
+
+    def redirect(self, path: str, other: os.PathLike[str]) -> None:
+        """Send whatever the script writes to its open file `path` from now on to the file `other`."""
+        with open(other, "ab") as target:
+            for file in self._objects_of(path):
+                file.flush()
+                os.dup2(target.fileno(), file.fileno(), inheritable=False)
+                del self._files[file]
+        self._sizes.pop(path, None)
+
+    def _objects_of(self, path: str) -> list[Any]:
+        return [file for file, file_path in self._files.items() if file_path == path]
+
     @contextmanager
     def rewritten(self, paths: Collection[str]) -> Iterator[set[str]]:
         """Let the caller rewrite the files at `paths` in a `with` block, even if the script has them open.
@@ -142,7 +158,7 @@ class OpenWriters:
         elif now.st_size == before.st_size:
             return
         os.lseek(descriptor, 0, os.SEEK_END)
-        for file in [file for file, file_path in self._files.items() if file_path == path]:
+        for file in self._objects_of(path):
             file.seek(0, os.SEEK_END)
 
 

@@ -48,6 +48,7 @@ class Use(IntFlag):
     CLOSED = auto()  # an UNWATCHED file that the main worker had closed when a later step began
     REOPENED = auto()  # written again after it was CLOSED
     REPEATED = auto()  # a LOG with rows of code that runs again with its step, unlike a report to a framework's logger
+    DIVERTED = auto()  # a log of the main worker, in whose place this worker writes a file of its own
 
 
 class OutputRecord:

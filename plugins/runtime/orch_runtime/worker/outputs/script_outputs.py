@@ -7,7 +7,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NoReturn
 
@@ -32,6 +32,7 @@ from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_attempts import SetupAttempts
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
+from orch_runtime.worker.outputs.shared_logs import SharedLogs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.outputs.updated_files import UpdatedFiles
 from orch_runtime.worker.process.settings import WorkerSettings
@@ -86,6 +87,7 @@ class ScriptOutputs:
         self._once: OnceAppends | None = None  # within `attempt`
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
+        self._shared_logs: SharedLogs | None = None  # on all other workers
         self._writers = OpenWriters()
 
     @contextmanager
@@ -100,7 +102,8 @@ class ScriptOutputs:
             return
         self._start(self._setting.folder)
         process = os.getpid()
-        with listening(self._observe), before_child_processes(self._before_subprocess):
+        diverting = nullcontext() if self._shared_logs is None else self._shared_logs.diverting_handlers()
+        with listening(self._observe), before_child_processes(self._before_subprocess), diverting:
             try:
                 yield
             except (Exception, SystemExit) as error:
@@ -140,7 +143,7 @@ class ScriptOutputs:
         self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
         self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
-        self._updates = UpdatedFiles(folder, record.root, run, first_run=record.began_at)
+        self._updates = UpdatedFiles(folder, record.root, run, self._fail_at_end, first_run=record.began_at)
         self._links = SetupLinks(record, self._warn)
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
@@ -161,6 +164,8 @@ class ScriptOutputs:
                     f"training is complete, but the main worker has died in the code after it. orch does not run that "
                     f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
                 )
+        else:
+            self._shared_logs = SharedLogs(folder, setting.process, record, self._writers)
         self._training = TrainingWrites(
             record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn
         )
@@ -314,9 +319,14 @@ class ScriptOutputs:
         return True
 
     @unobserved()
-    def unannounced_files(self) -> str:
-        """Return the names of the files that the main worker writes without such a sign, if no other worker does."""
+    def unannounced_files(self, *, has_test: bool) -> str:
+        """Return the names of the files that the main worker writes without such a sign, if no other worker does.
+
+        Unless the script `has_test` for the main worker, that is so only if orch has diverted the others' logs.
+        """
         self._record.refresh()
+        if not (has_test or self._record.paths(Use.DIVERTED)):
+            return ""
         others_write = any(
             Use.UNWATCHED in use and slot != MAIN for uses in self._record.uses.values() for slot, use in uses.items()
         )
@@ -436,12 +446,13 @@ class ScriptOutputs:
         return "" if self._block is None else self._block.obstacle(name, self._position.step())
 
     @unobserved()
-    def has_written(self, path: str) -> bool:
-        """Return whether any run of this job has created the file `path` during its training."""
+    def has_written(self, path: str, *, since: float) -> bool:
+        """Return whether this job's training has created the file `path`, and not before the Unix time `since`."""
         if not self._is_watching:
             return False
         self._record.refresh()
-        return Use.CREATED | Use.WRITTEN in self._record.use_of(os.path.realpath(path))
+        is_older = os.path.exists(path) and os.path.getmtime(path) < since
+        return not is_older and Use.CREATED | Use.WRITTEN in self._record.use_of(os.path.realpath(path))
 
     @unobserved()
     def main_only_files(self, *, unwatched: bool) -> str:
@@ -460,11 +471,14 @@ class ScriptOutputs:
         self._writers.find()
         self._writers.flush()
         self._setup.end()
+        if self._shared_logs is not None:
+            self._shared_logs.end_setup()
         if self._block is not None and self._setting.spec.resume:
             old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self._warn)
         logs_with_old_rows = self._rewind_logs()
-        if self._block is not None and self._logs.point.place != Place.END:
-            self._updates.rewind(self._logs.point, has_restored=self._position.has_restored())
+        if self.main_progress is not None and self._logs.point.place != Place.END:
+            reached = self.main_progress.earlier.point
+            self._updates.rewind(self._logs.point, reached, has_restored=self._position.has_restored())
         if self._block is not None:
             self._subprocesses.keep_logs()
         self._setup.report_appends(self._logs.removed_bytes)

@@ -4,9 +4,11 @@ Code that runs again would find its own later results in such a file, and would 
 the content from before each update. When the job returns to an earlier point, the file gets the content that it had
 there, and what it has now is kept in the job's folder.
 
-Checksums from before and after each update reveal whether anything else has changed the file. It is then left alone.
+Checksums from before and after each update reveal whether anything else has changed the file. It is then left alone,
+as is one whose earlier content is unknown. If the repeated code changes such a file, the job fails at its end.
 """
 
+import hashlib
 import os
 import shutil
 import sqlite3
@@ -25,12 +27,13 @@ from typing import Any, NamedTuple
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
+from orch_runtime.worker.outputs.interrupted_block import FailAtEnd
 from orch_runtime.worker.outputs.log_marks import REMOVED
-from orch_runtime.worker.outputs.loop_points import Point
-from orch_runtime.worker.process import result_warnings
+from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Point
 from orch_runtime.worker.user_code.script_code import is_own_module
 
 FILE = "updates.db"
+INCOMPLETE = "updates.incomplete"  # an empty file, for which even a full disk has room
 LARGEST_BYTES = 4 << 20  # of a file whose updates can be undone
 KEPT_BYTES = 64 << 20  # of earlier contents that one process adds; it then drops the oldest
 PASS_ON = ("joblib", "numpy", "omegaconf", "pandas", "torch")  # they write what their caller names
@@ -68,7 +71,8 @@ class UpdatedFiles:
     `first_run` are the Unix times at which this run and the job have started.
     """
 
-    def __init__(self, outputs: Path, root: str, run: float, *, first_run: float) -> None:
+    def __init__(self, outputs: Path, root: str, run: float, fail_at_end: FailAtEnd, *, first_run: float) -> None:
+        self._fail_at_end = fail_at_end
         self._outputs = outputs
         self._root = root
         self._run = run
@@ -78,8 +82,10 @@ class UpdatedFiles:
         self._kept: dict[int, int] = {}  # the sizes of the contents that this process has added, by row
         self._kept_bytes = 0
         self._created: dict[str, int] = {}  # the rows of the files that training has created and never read, by path
-        self._too_early: dict[str, Point] = {}  # of those, the files whose code has yet to run again, with its point
-        self._expected: dict[str, int] = {}  # the checksums that the present point's code should leave unchanged
+        self._unrestored: dict[str, Point] = {}  # the files that have kept later updates, with the last one's point
+        self._restored: dict[str, Point] = {}  # the other files, with the point of the first update that was undone
+        self._unrecorded_until = BEFORE_TRAINING  # the code before this point may have made updates without a record
+        self._expected: dict[str, bytes] = {}  # the digests that the present point's code must leave unchanged
 
     def record(self, event: FileEvent, point: Point, *, was_read: bool) -> bool:
         """Record a file operation of the code at `point`, and return whether it can be undone.
@@ -96,30 +102,44 @@ class UpdatedFiles:
             return self._open[path] in self._kept or path in self._created
         if not _is_by_script():
             return False
-        with suppress(OSError, sqlite3.Error):  # a full disk does not end training
-            if path in self._moved:  # the script has only made room for the new version
-                return self._moved[path] is not None and self._record_update(path, point, self._moved[path])
-            if not os.path.lexists(path):
-                return self._record_creation(path, point, was_read=was_read)
-            if was_read or event.operation is Operation.WRITE:
-                return os.path.isfile(path) and self._record_update(path, point, _content(path))
-            if path in self._created:  # the script overwrites it without a look
-                self._too_early.pop(path, None)
-                self._execute("DELETE FROM updates WHERE rowid = ?", self._created.pop(path))
+        try:
+            return self._record_write(event, point, was_read=was_read)
+        except OSError, sqlite3.Error:  # a full disk does not end training
+            with suppress(OSError):
+                (self._outputs / INCOMPLETE).touch()
+            return False
+
+    def _record_write(self, event: FileEvent, point: Point, *, was_read: bool) -> bool:
+        path = event.path
+        if path in self._moved:  # the script has only made room for the new version
+            return self._moved[path] is not None and self._record_update(path, point, self._moved[path])
+        if not os.path.lexists(path):
+            return self._record_creation(path, point, was_read=was_read)
+        if was_read or event.operation is Operation.WRITE:
+            return os.path.isfile(path) and self._record_update(path, point, _content(path))
+        self._unrestored.pop(path, None)  # the script overwrites it without a look
+        if path in self._created:
+            self._execute("DELETE FROM updates WHERE rowid = ?", self._created.pop(path))
         return False
 
     def _record_creation(self, path: str, point: Point, *, was_read: bool) -> bool:
-        self._too_early.pop(path, None)
+        self._unrestored.pop(path, None)
         is_temporary = path in self._created
         if not was_read and (is_temporary or len(self._open) >= NEW_FILES_KEPT):
             return False
         self._created[path] = self._add(path, point, None, None)
         return True
 
+    def _has_own_result(self, path: str, point: Point) -> bool:
+        """Return whether the file `path` still has the update that the code at `point` is about to make again."""
+        if path in self._unrestored:
+            return point <= self._unrestored[path]
+        return point < min(self._unrecorded_until, self._restored.get(path, self._unrecorded_until))
+
     def _record_update(self, path: str, point: Point, content: bytes | None) -> bool:
         before = TOO_LARGE if content is None else zlib.crc32(content)
-        if self._too_early.pop(path, None) == point:
-            self._expected[path] = before
+        if self._has_own_result(path, point):
+            self._expected.setdefault(path, _digest(path) if content is None else hashlib.sha256(content).digest())
         self._created.pop(path, None)
         row = self._add(path, point, before, content)
         if content is None:
@@ -137,17 +157,24 @@ class UpdatedFiles:
         changed, self._open = self._open, {}
         self._moved.clear()
         for path, row in changed.items():
-            checksum = _checksum(path)
-            with suppress(sqlite3.Error):
-                self._execute("UPDATE updates SET after = ? WHERE rowid = ?", checksum, row)
-            if self._expected.pop(path, checksum) != checksum:
-                _doubt(path, "it has found the file that it had created itself")
+            with suppress(sqlite3.Error):  # the update then counts as interrupted
+                self._execute("UPDATE updates SET after = ? WHERE rowid = ?", _checksum(path), row)
+        expected, self._expected = self._expected, {}
+        for path, digest in expected.items():
+            if _digest(path) not in (digest, b""):
+                self._fail_at_end(
+                    f"code that updates {shown(path)} has run twice, and orch could not undo its first run, so entries "
+                    f"may be there twice: correct that file",
+                    [path],
+                )
 
-    def rewind(self, point: Point, *, has_restored: bool) -> None:
-        """Give the updated files the contents that they had at `point`, if the job has returned there.
+    def rewind(self, point: Point, reached: Point, *, has_restored: bool) -> None:
+        """Give the updated files the contents that they had at `point`, if the job has returned there from `reached`.
 
         A worker that `has_restored` no checkpoint may instead have joined members that have never left that point.
         """
+        if has_restored and (self._outputs / INCOMPLETE).exists():
+            self._unrecorded_until = reached
         if not (self._outputs / FILE).exists():
             return
         later = "FROM updates WHERE run >= ? AND (step, epoch, place) >= (?, ?, ?)"
@@ -162,23 +189,26 @@ class UpdatedFiles:
             if all(update.before is None for update in of_file):
                 # Nothing shows yet that the script reads it, and it may be a marker that is meant to survive.
                 self._created[path] = of_file[-1].row
-                self._too_early[path] = of_file[-1].point
+                self._unrestored[path] = of_file[-1].point
                 continue
-            self._undo(path, of_file)
+            if self._undo(path, of_file):
+                self._restored[path] = of_file[0].point
+            else:
+                self._unrestored[path] = of_file[-1].point
             self._execute(f"DELETE {later} AND path = ?", self._first_run, *point, name)
 
-    def _undo(self, path: str, updates: list[Update]) -> None:
+    def _undo(self, path: str, updates: list[Update]) -> bool:
+        """Give the file `path` its content from before the `updates`, and return whether that was possible."""
         first = updates[0]
         checksum = _checksum(path)
         if checksum == first.before != TOO_LARGE or os.path.islink(path):
-            return
-        if not _is_unbroken(path, updates, checksum):
-            _doubt(path, "something else has changed it too")
-        elif first.before is not None and first.content is None:
-            _doubt(path, "orch has not kept its earlier content")
-        else:
-            self._set_aside(path)
-            _put_back(path, first.content)
+            return True
+        is_kept = first.before is None or first.content is not None
+        if not (is_kept and _is_unbroken(path, updates, checksum)):
+            return False
+        self._set_aside(path)
+        _put_back(path, first.content)
+        return True
 
     def _set_aside(self, path: str) -> None:
         folder = self._outputs / REMOVED
@@ -207,10 +237,6 @@ class UpdatedFiles:
         weakref.finalize(self, database.close)
         database.executescript(_SCHEMA)
         return database
-
-
-def _doubt(path: str, why: str) -> None:
-    result_warnings.doubt(f"code that updates {shown(path)} runs again, and may add its entries twice: {why}")
 
 
 def _is_unbroken(path: str, updates: list[Update], checksum: int | None) -> bool:
@@ -258,3 +284,10 @@ def _checksum(path: str) -> int | None:
     if (content := _content(path)) is None:
         return TOO_LARGE if os.path.lexists(path) else None
     return zlib.crc32(content)
+
+
+def _digest(path: str) -> bytes:
+    """Return the SHA-256 hash of the file `path`, however large it is, or b"" if it cannot be read."""
+    with suppress(OSError), open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+    return b""

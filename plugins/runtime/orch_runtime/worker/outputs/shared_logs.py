@@ -1,0 +1,130 @@
+"""The rule that a log which every worker's set-up opens gets only the lines of the main worker.
+
+All workers run ``logging.FileHandler("train.log")`` or ``log = open("train.log", "w")``, and write the same lines. So
+each other worker's file descriptor is pointed at a file of its own in the job's folder.
+
+An ordinary file is diverted only when the set-up ends, because the set-up may write it in order to read it. A logging
+handler's file is diverted at once, so that the set-up neither adds lines to the main worker's log nor truncates it. The
+file gets its lines back if the main worker turns out not to open that path.
+"""
+
+import logging
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from logging.handlers import BaseRotatingHandler
+from pathlib import Path
+from typing import IO, Any
+
+from orch_core.contracts.ids import MAIN
+from orch_runtime.patch_registry import Patch
+from orch_runtime.worker.outputs.doubled_rows import tells_workers_apart
+from orch_runtime.worker.outputs.file_events import is_observed, unobserved
+from orch_runtime.worker.outputs.open_writers import OpenWriters
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use
+
+PATCH = Patch(
+    "logging.FileHandler._open",
+    reason="Keeps the lines of the other workers out of a log file that the main worker writes too.",
+    off="--no-integrations",
+)
+FOLDER = "other-workers"
+
+
+class SharedLogs:
+    """The diverter of the logs of one `process` other than the main worker, into a folder in `outputs`."""
+
+    def __init__(self, outputs: Path, process: str, record: OutputRecord, writers: OpenWriters) -> None:
+        self._folder = outputs / FOLDER / process
+        self._record = record
+        self._writers = writers
+        self._is_in_setup = True
+        self._undecided: list[tuple[logging.FileHandler, str, IO[Any]]] = []  # with the real path and the own file
+
+    @contextmanager
+    def diverting_handlers(self) -> Iterator[None]:
+        """Return a context for the whole script, in which logging handlers get files of their own."""
+        plain = logging.FileHandler._open
+
+        def open_log(handler: logging.FileHandler) -> IO[Any]:
+            return self._open_for(handler, plain)
+
+        with PATCH.temporarily(logging.FileHandler, "_open", open_log):
+            try:
+                yield
+            finally:
+                self._settle_handlers()
+
+    def end_setup(self) -> None:
+        """Divert the files that the script has left open, if the main worker writes them too."""
+        self._settle_handlers()
+        self._writers.find()
+        self._writers.flush()
+        for path in self._writers.buffered:
+            with suppress(OSError):  # a full disk does not end training
+                flags = self._writers.flags_of(path)
+                if not flags & os.O_RDWR and self._is_mains(path, appends=bool(flags & os.O_APPEND)):
+                    self._writers.redirect(path, self._own_path(path))
+                    self._record.add(path, Use.DIVERTED)
+
+    def _open_for(self, handler: logging.FileHandler, plain: Callable[[logging.FileHandler], IO[Any]]) -> IO[Any]:
+        path = os.path.realpath(handler.baseFilename)
+        is_regular = os.path.isfile(path) or (os.path.isdir(os.path.dirname(path)) and not os.path.lexists(path))
+        if not (is_regular and is_observed()):
+            return plain(handler)
+        with unobserved(), suppress(OSError):
+            if self._is_in_setup or self._is_mains(path, appends="a" in handler.mode):
+                own = self._own_path(path).open(handler.mode, encoding=handler.encoding, errors=handler.errors)
+                if self._is_in_setup:
+                    self._undecided.append((handler, path, own))
+                else:
+                    self._keep_diverted(handler, path)
+                return own
+        return plain(handler)
+
+    @unobserved()
+    def _settle_handlers(self) -> None:
+        """Give the logs that only this worker writes, such as `rank1.log`, their real files."""
+        self._is_in_setup = False
+        while self._undecided:
+            handler, path, own = self._undecided.pop(0)
+            with suppress(OSError):
+                if self._is_mains(path, appends="a" in handler.mode):
+                    self._keep_diverted(handler, path)
+                    continue
+                is_continued = "a" in handler.mode or bool(self._record.use_of(path))
+                _move_back(own, path, is_continued=is_continued)
+                self._record.add(path, Use.WRITTEN_IN_SETUP)
+                self._writers.note_open(path, os.path.getsize(path))
+
+    def _keep_diverted(self, handler: logging.FileHandler, path: str) -> None:
+        self._record.add(path, Use.DIVERTED)
+        if isinstance(handler, BaseRotatingHandler):  # it would rename the main worker's files
+            handler.baseFilename = str(self._own_path(path))
+
+    def _is_mains(self, path: str, *, appends: bool) -> bool:
+        """Return whether the main worker writes `path`, and this worker's lines do not belong there too."""
+        self._record.refresh()
+        if not self._record.use_of(path, MAIN) & (Use.WRITTEN_IN_SETUP | Use.WRITTEN):
+            return False
+        may_add_own_lines = appends and not self._record.is_adapted and tells_workers_apart()
+        return not may_add_own_lines
+
+    def _own_path(self, path: str) -> Path:
+        own = self._folder / path.removeprefix(f"{self._record.root}/").lstrip("/")
+        own.parent.mkdir(parents=True, exist_ok=True)
+        return own
+
+
+def _move_back(own: IO[Any], path: str, *, is_continued: bool) -> None:
+    """Move what the script has written to the file `own` into the file `path`, where its further lines go too."""
+    if not own.closed:
+        own.flush()
+    with open(path, "ab") as real:
+        if not is_continued:
+            real.truncate(0)
+        if not own.closed:
+            os.dup2(real.fileno(), own.fileno(), inheritable=False)
+        with suppress(FileNotFoundError):  # another handler of the same path has moved it already
+            real.write(Path(own.name).read_bytes())
+            os.unlink(own.name)
