@@ -1,20 +1,16 @@
 """The mapping of an Accelerate script's batches to the job's steps. :mod:`.script_epochs` maps its epochs."""
 
+import copy
 import sys
 import weakref
 from collections.abc import Callable, Generator, Hashable, Mapping
 from functools import partial
+from itertools import islice
 from types import FrameType
 from typing import Any
 
 import torch
-from torch.utils.data import (
-    IterableDataset,
-    RandomSampler,
-    SequentialSampler,
-    SubsetRandomSampler,
-    WeightedRandomSampler,
-)
+from torch.utils.data import IterableDataset
 
 from orch_adapters import (
     AccumulatingLoop,
@@ -42,6 +38,12 @@ from orch_integration_transformers.training_loop_detection import Reader, place_
 from orch_integration_transformers.unrestored_state import MISPLACED, UnrestoredState, reads_through
 
 LOADS = "load_state()"  # the key of the job decision that records whether the first run called load_state()
+SECOND_PASS = (
+    "the loop at line {line} reads its loader several times in an epoch, and would get the same shuffled order each "
+    "time: write one loop over all passes, as in `for epoch in range(2 * epochs)`"
+)
+COMPARED_BATCHES = 100  # of each order
+COMPARED_ORDERS = 4  # a tiny data set may be shuffled into the same order twice
 
 
 class CustomLoops:
@@ -225,15 +227,8 @@ class CustomLoops:
         assert reader.loop is not None
         epoch = self._run.epoch
         known = [id(first_loader) for first_loader in self._first_loaders]
-        sampler = getattr(loader.batch_sampler, "sampler", None)
-        is_ordered = isinstance(sampler, SequentialSampler) or isinstance(loader.dataset, IterableDataset)
-        if self._read == (loader, reader.loop, epoch) and not is_ordered:
-            problem = f"the loop at line {reader.loop.lineno} reads its loader several times in an epoch"
-            remedy = "write one loop over all passes, as in `for epoch in range(2 * epochs)`"
-            if isinstance(sampler, RandomSampler | SubsetRandomSampler | WeightedRandomSampler):
-                self.training.session.refuse(f"{problem}, and would get the same shuffled order each time: {remedy}")
-            # Any other sampler may have a fixed order, and then the result is right.
-            self.training.session.warn(f"{problem}, and gets one order each time. If its sampler shuffles, {remedy}")
+        if self._read == (loader, reader.loop, epoch) and _is_shuffled(loader):
+            self.training.session.refuse(SECOND_PASS.format(line=reader.loop.lineno))
         self._read = loader, reader.loop, epoch
         if not self.epochs.are_counted:
             self._order["first"] = 0
@@ -352,3 +347,18 @@ class CustomLoops:
 
 def _is_from_accelerate(value: object) -> bool:
     return type(value).__module__.partition(".")[0] == "accelerate"
+
+
+def _is_shuffled(loader: Any) -> bool:
+    """Return whether the passes over `loader` have different orders, by drawing a few from a copy of its sampler."""
+    if isinstance(loader.dataset, IterableDataset):
+        return False
+    sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    sampler = copy.deepcopy(sampler, {id(loader.dataset): loader.dataset})
+    orders = set()
+    with Generators.now():
+        for number in range(COMPARED_ORDERS):
+            for part in (sampler, getattr(sampler, "sampler", None)):
+                getattr(part, "set_epoch", lambda _: None)(number)  # as Accelerate does before each pass
+            orders.add(repr([*islice(sampler, COMPARED_BATCHES)]))
+    return len(orders) > 1

@@ -237,8 +237,11 @@ class ScriptEpochs:
         if epoch < first:
             departure = f"begins with epoch {first} instead of {epoch}"
             adapter_session(self._run).refuse_double_resume(departure)
-            adapter_session(self._run).warn(f"the script's loop {departure}, so its epochs are numbered wrongly")
-        return found[max(0, epoch - first) :]
+            adapter_session(self._run).refuse(
+                f"the script's loop {departure}, where the job continues. orch skips the finished epochs itself: let "
+                f"the loop begin where it did at the job's start, or start a new job"
+            )
+        return found[epoch - first :]
 
     # ---------------------------------------------------------------- passes over the training data
 

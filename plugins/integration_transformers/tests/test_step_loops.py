@@ -125,8 +125,16 @@ def test_a_resume_is_refused_if_items_that_are_zipped_with_the_epochs_would_begi
     assert failure["step"] == 7
 
 
-def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path):
-    summary = alone(tmp_path, "two_passes", code=2).summary
+@pytest.mark.thorough
+def test_a_resumed_script_that_would_leave_out_epochs_is_refused(tmp_path):
+    alone(tmp_path, "later_first_epoch", stop_at=7)
+    failure = alone(tmp_path, "later_first_epoch", code=2).summary["failure"]
+    assert "begins with epoch 2 instead of 1" in failure["message"]
+
+
+@pytest.mark.parametrize("kind", ["two_passes", pytest.param("two_own_shuffles", marks=pytest.mark.thorough)])
+def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path, kind):
+    summary = alone(tmp_path, kind, code=2).summary
     assert "several times in an epoch, and would get the same shuffled order" in summary["failure"]["message"]
     assert summary["steps"] == 5
 
@@ -134,6 +142,7 @@ def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_ord
 def test_a_second_pass_over_a_sampler_with_a_fixed_order_trains_as_under_plain_python(tmp_path):
     found, ended = on_orch(tmp_path, SCRIPT, "two_fixed_passes", workers=1)
     assert found == pytest.approx(reference(tmp_path / "plain", SCRIPT, "two_fixed_passes"), abs=1e-5), ended.output
+    assert warnings_besides_idle_workers(ended) == []
 
 
 def test_a_resume_warns_about_loop_state_that_it_cannot_restore(tmp_path):

@@ -162,6 +162,24 @@ def two_fixed_passes():
     two_passes(accelerator.prepare(DataLoader(rows, 4, sampler=range(19, -1, -1))))
 
 
+class OwnShuffle(torch.utils.data.Sampler):
+    def __len__(self):
+        return len(rows)
+
+    def __iter__(self):
+        return iter(torch.randperm(len(rows)).tolist())
+
+
+def two_own_shuffles():
+    two_passes(accelerator.prepare(DataLoader(rows, 4, sampler=OwnShuffle())))
+
+
+def later_first_epoch():
+    for epoch in range(0 if os.environ["STOP_AT"] != "0" else 2, 3):
+        for batch in loader:
+            compute(batch, epoch)
+
+
 def two_places():
     batches = for_ever()
     for step in range(STEPS // 2):
