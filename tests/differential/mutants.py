@@ -62,7 +62,7 @@ def score_without_weights() -> None:
 
 def doubled_appends() -> None:
     """Let every worker append to the script's logs."""
-    _replace("orch_adapters.main_worker.single_appends.discard_while", lambda *_: None)
+    _replace("orch_adapters.main_worker.single_writes.discard_while", lambda *_: None)
 
 
 MUTANTS = {

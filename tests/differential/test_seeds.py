@@ -95,6 +95,21 @@ def test_a_log_that_every_worker_opens_has_each_line_once(kind, slot, tmp_path):
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
+WITHOUT_MAIN_TESTS = {
+    "accelerate": ("shuffled", "shuffled_evaluation"),
+    "trainer": ("rows_of_on_log",),
+    "lightning": ("shuffled", "sanity_check_with_effects"),
+}
+
+
+@pytest.mark.parametrize("kind", WITHOUT_MAIN_TESTS)
+def test_the_hooks_and_logs_of_a_script_without_tests_for_the_main_worker_give_its_results(kind, tmp_path):
+    idioms = [cases.IDIOMS[name] for name in ("table_rewritten_without_main_test", *WITHOUT_MAIN_TESTS[kind])]
+    case = cases.Case(kind, idioms, kill=cases.Point("w0", "step", 7), stop=cases.Point("w0", "step", 6))
+    verdict = examine(case, tmp_path, [KILLED])
+    assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
+
+
 def test_a_row_is_made_up_if_the_main_worker_dies_before_it_has_ever_written_that_log(tmp_path):
     kill = cases.Point("w0", "epoch", 0)
     case = cases.Case("accelerate", [cases.IDIOMS["row_without_main_test"]], kill=kill, stop=kill)

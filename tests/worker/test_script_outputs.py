@@ -751,6 +751,19 @@ def test_a_link_follows_a_resumed_job_whose_framework_writes_to_the_new_folder(j
     assert (os.readlink("runs/latest"), job.warnings) == ("1", [])
 
 
+def test_a_second_output_folder_is_named_although_another_worker_has_created_it(job):
+    for folder in ("runs/first", "runs/second"):
+        for slot in ("w1", "w0"):
+            with job.worker(slot):
+                os.makedirs(folder, exist_ok=True)
+                job.train()
+                append(f"{folder}/log", "row\n") if slot == "w0" else None
+        job.start_again(resumes=True)
+    assert job.warnings == [
+        "a later set-up has chosen a new folder, so the script's files are spread over runs/first, runs/second"
+    ]
+
+
 def test_a_redirected_link_is_named_if_no_framework_shows_the_right_target(job):
     for number in range(2):
         with job.worker(is_killed=True, is_adapted=False):

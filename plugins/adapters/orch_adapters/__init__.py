@@ -38,7 +38,7 @@ from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.line_events import LineEvents
 from orch_adapters.main_worker.statements import in_framework_save, is_behind_own_test, is_repeating, watch
 from orch_adapters.notices import say
-from orch_adapters.order_generators import agree_on_order, derived_generator, keeps_workers
+from orch_adapters.order_generators import agree_on_order, derived_generator, draws_order_seed, keeps_workers
 from orch_adapters.plain_copies import MixedIn, Override, StandsIn
 from orch_adapters.process_count import gpus_of_script
 from orch_adapters.rank_state import RankObjects, RankState
@@ -110,6 +110,7 @@ __all__ = [
     "curve_name",
     "decide",
     "derived_generator",
+    "draws_order_seed",
     "fingerprints",
     "from_main",
     "gpus_of_script",

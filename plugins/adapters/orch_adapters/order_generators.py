@@ -76,6 +76,13 @@ def keeps_workers(loader: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=1)
+def draws_order_seed(loader: Any) -> bool:
+    """Return whether each loop over `loader` draws the seed of its order from PyTorch's global generator."""
+    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    draws = type(sampler) is torch.utils.data.RandomSampler and sampler.generator is None
+    return draws and knows_persistence(adapter_session())  # a job keeps the order with which it began
+
+
 def knows_persistence(session: AdapterSession) -> bool:
     """Return False for a job that began before release 0.2.0. It keeps its order, in which every loop draws a seed."""
     return session.decisions.decide_at_first_start("persistent loaders", True, earlier=False)

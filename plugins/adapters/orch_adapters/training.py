@@ -33,11 +33,12 @@ from orch_adapters.collectives.calls import Collectives
 from orch_adapters.collectives.influence import InfluenceTest
 from orch_adapters.collectives.rank_values import RankValues
 from orch_adapters.counted_iterators import CountedIterators
+from orch_adapters.early_evaluation import EarlyEvaluation
 from orch_adapters.idle_warning import IdleWarning
 from orch_adapters.job_setup import end_setup
 from orch_adapters.job_setup.decisions import decide
 from orch_adapters.lost_histories import LostHistories
-from orch_adapters.main_worker import single_appends
+from orch_adapters.main_worker import single_writes
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
@@ -107,6 +108,7 @@ STALE_ITERATOR = (
     "{obstacle}, whose position orch can neither restore nor hand to another worker, so training would continue with "
     "other samples. Put these samples into the training data set, or choose them by the step's number"
 )
+SECOND_TRAINING = "the script trains a second time, but a job is one training: start a job for each, such as each seed"
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
 Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, Any]]]
@@ -152,6 +154,8 @@ class Training:
     def __init__(self, run: Run, frame: FrameType | None) -> None:
         self.run = run
         self.session = adapter_session(run)
+        if self.session.has_ended:
+            raise NeedsTorchrun(SECOND_TRAINING)
         self.layout = StepLayout(run, ranks_of(run))
         self.objects = ScriptObjects(scopes_of(frame))
         self.iterators = CountedIterators(self.session.spec.seed)
@@ -189,6 +193,8 @@ class Training:
         # The integration plugins, including released ones, use these two names.
         self.warn = self.notices.warn
         self.note_loss = self.exchange.note_loss
+        self.early_evaluation = EarlyEvaluation(self.objects)
+        single_writes.discard_while(self.session, self._runs_common_code, self.main_statements.note_discarded_append)
 
     @property
     def ranks(self) -> int:
@@ -274,13 +280,13 @@ class Training:
         objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
         self.state.begin_with(prepared)
+        self.early_evaluation.add_changes_to(self.state)
         self._indirect_state.begin(names_iterators=not self.state.skips_iterators)
         self.run.keep(indirect=self._indirect_state)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
+        self.session.before_end(self.main_statements.repeat_missed_steps)
         self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
-        if self.ranks <= 1 and not self.run.is_main:
-            single_appends.discard_while(self._runs_common_code, self.main_statements.note_discarded_append)
         self.collectives.activate()
         group_test.watch(self.collectives, self.ranks)
         end_setup(self.session)
@@ -296,9 +302,10 @@ class Training:
         }
 
     def _runs_common_code(self) -> bool:
-        """Return whether the main worker runs the script's present line too, and with the same values."""
+        """Return whether the script is for one process, and all workers run its present line with the same values."""
         has_own_samples = self.is_in_pass or self.main_statements.is_in_trial or self.is_sharing_evaluation
-        return self.session.is_training and not has_own_samples
+        is_common = self.session.is_training and self.ranks <= 1
+        return (is_common or self.early_evaluation.is_running_alike) and not has_own_samples
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
@@ -376,6 +383,7 @@ class Training:
             self._indirect_state.report_losses(self.session.doubt)
         self.histories.check(is_end=is_end)
         self.session.outputs.advance()
+        self.main_statements.repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
         self.reports.catch_up()
         self.main_statements.catch_up(self.notices.inform, is_end=is_end and not self.is_stopped)
         self.main_statements.pass_step()

@@ -59,6 +59,7 @@ from orch_runtime.api.training import warn_about_result
 
 PATCH = Patch(
     "lightning.LightningModule._on_before_batch_transfer",
+    "lightning.Trainer._run_sanity_check",
     "lightning.Trainer.fit_loop.{on_advance_end,on_run_end,epoch_loop._results.log}",
     "lightning.Trainer._logger_connector.{log_metrics,on_batch_start}",
     "lightning.pytorch.loggers.Logger.log_metrics",
@@ -276,6 +277,7 @@ class OnOrch(MixedIn):
         if trainer.state.fn == "fit":
             unsupported_settings.check_optimizers(self.optimizers)
             agree_on_paths(trainer.checkpoint_callbacks)
+            self._replace(trainer, "_run_sanity_check", self._check_sanity)
         self.files = Files(self.run, lambda: self.is_shared)
         for callback in trainer.checkpoint_callbacks:
             if hasattr(callback, "file_exists"):  # Lightning's own method asks the main worker, which may be dead
@@ -283,6 +285,29 @@ class OnOrch(MixedIn):
         self.curves = LoggedCurves(self.run, trainer)
         self._replace(trainer.fit_loop.epoch_loop._results, "log", self.curves.log_result)
         self._replace(trainer._logger_connector, "log_metrics", self.curves.log_to_all)
+
+    @property
+    def _script_objects(self) -> dict[str, Any]:
+        """The arguments with which :meth:`Training.begin` finds the script's objects."""
+        module = self.lightning_module
+        trainer = self._trainer
+        return {
+            "scopes": {"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
+            "ignored": [("", "self", name) for name in IGNORED],
+            "owners": [module],
+        }
+
+    def _check_sanity(self, check: Callable[[], None]) -> None:
+        """Run Lightning's sanity check only at the job's start, because later it would log and save untrained weights.
+
+        A later worker still needs it to give lazy layers their shapes.
+        """
+        module = self.lightning_module
+        is_lazy = any(map(torch.nn.parameter.is_lazy, module.parameters()))
+        if self.training.session.comes_later and not is_lazy:
+            return
+        with self.training.early_evaluation.running(module, **self._script_objects, is_alike=self.processes == 1):
+            check()
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self._trainer
@@ -320,11 +345,7 @@ class OnOrch(MixedIn):
         run.keep(metrics=EarlierState(functools.partial(load_earlier_metrics, module)))
         run.keep(files=self.files)
         getattr(trainer.datamodule, "hparams", None)  # created at first use, which would count as a change
-        self.training.begin(
-            scopes={"": {"self": module, "callbacks": trainer.callbacks, "datamodule": trainer.datamodule}},
-            ignored=[("", "self", name) for name in IGNORED],
-            owners=[module],
-        )
+        self.training.begin(**self._script_objects)
         self.training.histories.watch({"trainer.loggers": trainer.loggers, "trainer.callbacks": trainer.callbacks})
         if not run.step:
             batch = self.training.batch_message(self.batches.batch_size)

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import StandsIn, Training, as_data_loader, is_from_earlier_release, keeps_workers
+from orch_adapters import StandsIn, Training, as_data_loader, draws_order_seed, is_from_earlier_release, keeps_workers
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_integration_lightning import device_batches
 from orch_integration_lightning.placeholder import REMEDY, MicroBatch, Placeholder
@@ -269,4 +269,5 @@ def _validations(trainer: Any, epoch: int) -> int:
     every = trainer.check_val_every_n_epoch
     times = epoch * length // between if every is None else epoch // every * (length // between)
     first_only = 0 if trainer.num_sanity_val_steps else min(times, 1)
-    return int(sum(first_only if _keeps_workers(trainer, one) else times for one in loader.flattened))
+    for_processes = sum(first_only if _keeps_workers(trainer, one) else times for one in loader.flattened)
+    return int(for_processes + times * sum(map(draws_order_seed, loader.flattened)))

@@ -11,7 +11,7 @@ from orch_runtime.api.versions import Needs, admit, unused
 
 #: The private names that orch replaces or reads, by the class that must use them.
 USED = {
-    ("trainer.trainer", "Trainer"): "_logger_connector _accelerator_connector _signal_connector",
+    ("trainer.trainer", "Trainer"): "_logger_connector _accelerator_connector _signal_connector _run_sanity_check",
     ("loops.fit_loop", "_FitLoop"): "_data_fetcher _combined_loader on_advance_end on_run_end",
     ("loops.training_epoch_loop", "_TrainingEpochLoop"): "_results _batches_that_stepped _on_before_batch_transfer",
     ("loops.evaluation_loop", "_EvaluationLoop"): "_combined_loader _on_before_batch_transfer",

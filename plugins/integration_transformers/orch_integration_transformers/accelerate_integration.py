@@ -278,6 +278,13 @@ class OnOrch(CountsRanks, Accelerator):
         else:
             self.loops.loop.defer("accelerator.log()", dict(values), log)
 
+    def print(self, *args: Any, **options: Any) -> None:
+        """Print on the main worker, or on another one while there is none: scores may have no other record."""
+        if adapter_session(self.run).stands_in_for_main:
+            print(*args, **options)
+        else:
+            super().print(*args, **options)
+
     def send_to_trackers(self, report: tuple[Any, int | None, Any]) -> None:
         super().log(*report)
 

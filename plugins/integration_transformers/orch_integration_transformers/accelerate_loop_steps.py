@@ -24,6 +24,7 @@ from orch_adapters import (
     adapter_session,
     agree_on_order,
     decide,
+    draws_order_seed,
     fingerprints,
     keeps_workers,
     say,
@@ -127,7 +128,7 @@ class CustomLoops:
         """
         known = self._accelerator._dataloaders if self.training is None else self._first_loaders
         number = next((number for number, prepared in enumerate(known) if prepared is loader), None)
-        self.epochs.count_other_loop(number if keeps_workers(loader) else None)
+        self.epochs.count_other_loop(number if keeps_workers(loader) else None, shuffles=draws_order_seed(loader))
 
     def _leave_files_to_main(self) -> None:
         """End this worker before it writes a file after training, unless it is the main one."""

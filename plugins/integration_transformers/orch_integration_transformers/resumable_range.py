@@ -189,9 +189,12 @@ class OtherLoops:
         self._epoch = first - 1  # the last one that has begun
         self._rates: dict[int, int] = {}  # loops per epoch, keyed by the epoch from which that number applies
 
-    def count(self, persistent: int | None = None) -> None:
-        """Count a loop. `persistent` is the number of its loader if that keeps its processes, and so draws once."""
-        self.counted += persistent not in self._persistent
+    def count(self, persistent: int | None = None, *, shuffles: bool = False) -> None:
+        """Count a loop. `persistent` is the number of its loader if that keeps its processes, and so draws once.
+
+        A loop whose sampler `shuffles` draws another seed, and so counts twice.
+        """
+        self.counted += (persistent not in self._persistent) + shuffles
         if persistent is not None:
             self._persistent.add(persistent)
 

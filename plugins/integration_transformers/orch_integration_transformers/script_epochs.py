@@ -305,10 +305,10 @@ class ScriptEpochs:
         self.outer_name = "unknown" if self._outer is None else self._outer.name
         self.positions.note_request()
 
-    def count_other_loop(self, persistent: int | None) -> None:
+    def count_other_loop(self, persistent: int | None, *, shuffles: bool) -> None:
         """Count a loop over a non-training loader, unless the newly loaded state has already counted it."""
         if not (self._is_unread and self.outer_name):
-            self.other_loops.count(persistent)
+            self.other_loops.count(persistent, shuffles=shuffles)
 
     # ---------------------------------------------------------------- leaving the loops
 

@@ -12,14 +12,14 @@ import inspect
 import json
 import os
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from operator import length_hint
 from types import FrameType
 from typing import Any
 
 import torch
 from transformers import Trainer
-from transformers.trainer_callback import CallbackHandler, TrainerState
+from transformers.trainer_callback import CallbackHandler, TrainerCallback, TrainerState
 from transformers.trainer_utils import get_last_checkpoint
 
 import orch_adapters
@@ -35,7 +35,7 @@ from orch_runtime.api.training import ScriptStopped
 
 PATCH = Patch(
     "transformers.Trainer.{train,is_local_process_zero,__class__}",
-    "transformers.trainer_callback.{CallbackHandler.__class__,TrainerCallback.on_train_begin}",
+    "transformers.trainer_callback.{CallbackHandler.__class__,TrainerCallback.on_train_begin,TrainerCallback.on_log}",
     "accelerate.Accelerator.__class__",
     reason="Runs the Trainer's loop on orch: its steps, evaluations, checkpoints and reports.",
     off="--no-integrations",
@@ -259,9 +259,21 @@ class Handler(MixedIn, CallbackHandler):
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
         given = dict(logs)  # callbacks may add and remove entries
         report = state.global_step, given, len(state.log_history), {name: getattr(state, name) for name in PROGRESS}
-        with self.job.training.reports.sending(report, given) as is_new:
-            with contextlib.nullcontext() if is_new else _as_rank(state, is_main=False):
-                control = super().on_log(args, state, control, logs, **options)
+        session = self.job.training.session
+        is_main = state.is_world_process_zero
+
+        def run_as_script(hook: Callable[..., Any], *given: Any, **more: Any) -> Any:
+            with session.outputs.for_script(), _as_rank(state, is_main=is_main):
+                return hook(*given, **more)
+
+        # Trackers get each report once. The script's own code runs again with its step, and orch takes back its rows.
+        with contextlib.ExitStack() as stack:
+            for callback in () if session.is_fast_forwarding else filter(_logs_by_itself, self.callbacks):
+                hook = functools.partial(run_as_script, callback.on_log)
+                stack.enter_context(PATCH.temporarily(callback, "on_log", hook))
+            if not stack.enter_context(self.job.training.reports.sending(report, given)):
+                stack.enter_context(_as_rank(state, is_main=False))
+            control = super().on_log(args, state, control, logs, **options)
         self.job.record(given | logs)
         return control
 
@@ -287,6 +299,12 @@ class Handler(MixedIn, CallbackHandler):
             control.should_epoch_stop = self.job.is_exhausted = False
         control.should_training_stop &= self.job.loader.newest is not None
         return super().on_epoch_end(args, state, control, **options)
+
+
+def _logs_by_itself(callback: Any) -> bool:
+    """Return whether the script has written the `on_log` of `callback`, without building on a library's."""
+    kinds = [kind for kind in type(callback).__mro__ if "on_log" in vars(kind) and kind is not TrainerCallback]
+    return bool(kinds) and all(map(orch_adapters.is_own, kinds))
 
 
 class ScalesLoss(CountsRanks):

@@ -144,6 +144,19 @@ def test_a_main_worker_that_joins_at_the_end_sends_its_own_evaluation_and_report
     assert json.loads((tmp_path / "out/train_results.json").read_text())["train_runtime"] > last - first
 
 
+def test_a_main_worker_that_joins_at_the_end_has_the_steps_repeated_whose_rows_are_missing(tmp_path):
+    ended = run_project(tmp_path, LOOP.with_stem("late_main"), kills="w0@step-5", ROWS="1")
+    assert ended.code == 0, ended.output[-5000:]
+    assert (tmp_path / "rows.log").read_text().split() == [str(step) for step in range(1, 9)]
+
+
+@pytest.mark.thorough
+def test_a_second_training_is_refused_with_its_reason(tmp_path):
+    ended = run_project(tmp_path, LOOP.with_stem("late_main"), SECOND_TRAINING="1")
+    assert ended.code == 2, ended.output[-5000:]
+    assert "trains a second time, but a job is one training" in ended.summary["failure"]["message"]
+
+
 def test_a_resumed_script_that_numbers_its_folders_is_told_where_its_earlier_checkpoints_are(tmp_path):
     script = TRAINER.with_stem("numbered_runs")
     assert run_project(tmp_path, script).summary["steps"] < 12

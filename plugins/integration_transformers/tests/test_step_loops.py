@@ -118,6 +118,11 @@ def test_a_class_attribute_that_only_the_main_worker_has_changed_survives_its_de
     assert "only the last main worker had the values of Best.epoch, Best.loss" in ended.output
 
 
+def test_another_worker_prints_the_scores_while_there_is_no_main_worker(tmp_path):
+    _, ended = on_orch(tmp_path, SCRIPT, "printed_steps", deaths="0@3")
+    assert [step for step in range(4, 11) if f"score after {step}\n" not in ended.output] == [], ended.output
+
+
 def test_a_resume_is_refused_if_items_that_are_zipped_with_the_epochs_would_begin_anew(tmp_path):
     alone(tmp_path, "zipped_epochs", stop_at=7)
     failure = alone(tmp_path, "zipped_epochs", code=2).summary["failure"]

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from itertools import product
+from operator import itemgetter
 from types import CodeType, FrameType
 from typing import Any
 
@@ -196,6 +197,7 @@ class MainStatements:
         self._variables = MainVariables(session, objects, state, indirect)
         self._running: Duty | None = None  # the outermost statement that the main worker is in
         self._received: Mapping[str, Any] | None = None
+        self._has_looked_for_gaps = False  # in the received state
 
     def begin(self) -> None:
         """Find the script's statements that only the main worker (rank 0) runs, and start watching them.
@@ -415,6 +417,7 @@ class MainStatements:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._received = state if "due" in state else None
+        self._has_looked_for_gaps = False
         self._skipped = {**state.get("skipped", {})}
         if "variables" in state:
             self._variables.load_state_dict(state["variables"])
@@ -493,6 +496,24 @@ class MainStatements:
 
     # ---------------------------------------------------------------- on the successor
 
+    def repeat_missed_steps(self) -> None:
+        """On a new main worker, return to a checkpoint if past steps have lacked code that cannot be replayed."""
+        passed = self._journal.passed
+        if self._received is None or not self._session.is_main or passed >= self._session.steps_applied:
+            return
+        if self._has_looked_for_gaps:
+            return
+        self._has_looked_for_gaps = True
+        gaps = [
+            (max(first, passed), f"{site} had no main worker after steps {first} to {last}")
+            for site, (first, last) in self._received["skipped"].items()
+            if last > passed
+        ]
+        if passed >= 0 and self._session.outputs.main_only_files(unwatched=True):
+            gaps.append((passed, "orch cannot see where the main worker writes its files"))
+        if gaps:
+            self._repeat_from(*min(gaps, key=itemgetter(0)))
+
     def catch_up(self, say: Callable[[str], None], *, is_end: bool) -> None:
         """Run the statements, such as saves, that the previous main worker (rank 0) did not complete before it died.
 
@@ -507,13 +528,6 @@ class MainStatements:
         self._received = None
         if self._journal.passed >= step:
             return
-        for site, (first, last) in received["skipped"].items():
-            if last > self._journal.passed:
-                self._repeat_from(
-                    max(first, self._journal.passed), f"{site} had no main worker after steps {first} to {last}"
-                )
-        if self._journal.passed >= 0 and self._session.outputs.main_only_files(unwatched=True):
-            self._repeat_from(self._journal.passed, "orch cannot see where the main worker writes its files")
         traced = {site for site in self.sites if site.is_traced and self._lines.can_report(site.file, site.lines)}
         unwatched = [site for site in self.sites if not (site.is_watched or site in traced or site.follows_training)]
         lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")

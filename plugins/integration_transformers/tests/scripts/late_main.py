@@ -30,12 +30,21 @@ class Tracker(TrainerCallback):
         reach(f"step-{state.global_step}")
 
 
+class Rows(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if "ROWS" in os.environ:
+            with open("rows.log", "a") as file:
+                print(state.global_step, file=file)
+
+
 if os.environ["ORCH_WORKER"] == "w0.2":
     wait_until(Path("step-8").exists, "the last step")
 torch.manual_seed(0)
 data = [{"x": x, "labels": int(x.sum() > 0)} for x in torch.randn(32, 4)]
 options = {"eval_strategy": "steps", "eval_steps": 4, "save_strategy": "no", "report_to": "none", "use_cpu": True}
 args = TrainingArguments("out", max_steps=8, per_device_train_batch_size=4, **options)
-trainer = Trainer(Net(4, 2), args, train_dataset=data, eval_dataset=data, callbacks=[Tracker()])
+trainer = Trainer(Net(4, 2), args, train_dataset=data, eval_dataset=data, callbacks=[Rows(), Tracker()])
 trainer.save_metrics("train", trainer.train().metrics)
 trainer.evaluate()
+if "SECOND_TRAINING" in os.environ:
+    Trainer(Net(4, 2), args, train_dataset=data, eval_dataset=data).train()

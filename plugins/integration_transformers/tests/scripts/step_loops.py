@@ -180,6 +180,13 @@ def later_first_epoch():
             compute(batch, epoch)
 
 
+def printed_steps():
+    for epoch in range(2):
+        for batch in loader:
+            compute(batch, epoch)
+            accelerator.print(f"score after {len(seen)}")
+
+
 def two_places():
     batches = for_ever()
     for step in range(STEPS // 2):

@@ -205,6 +205,6 @@ class Epochs:
         self._batch_loop.batch = None
         self._context.main_code.reach(Place.END)
         self._context.main_code.arrive()
-        steps.end(why, position.resume_cursor())
+        steps.end(why, position.resume_cursor(), self._context.main_code.before_end)
         steps.epoch.end()
         self._context.reporter.finished(steps.resumed_at)

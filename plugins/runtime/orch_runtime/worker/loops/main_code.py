@@ -17,6 +17,7 @@ such as one of a copy of ``run.is_main``, the code after every point counts as d
 import linecache
 import re
 import sys
+from collections.abc import Callable
 from types import FrameType
 
 from orch_core.contracts.cluster_state import MainDuties
@@ -61,6 +62,7 @@ class MainCode:
         self._is_due = False  # since `_point`
         self._point = Point(0, 0, Place.EPOCH)
         self._is_on_its_way = True
+        self.before_end: Callable[[], None] = lambda: None  # an adapter's last chance to call `repeat`
 
     @property
     def _applies(self) -> bool:

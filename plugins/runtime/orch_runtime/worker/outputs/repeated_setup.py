@@ -42,6 +42,7 @@ class RepeatedSetup:
         barriers: How often the script has so far called a barrier to synchronize with the main worker, `w0`.
         created: The paths that this process has created before training, except those that an earlier process in the
             same slot had already used.
+        asked_for: Likewise, the folders that it has tried to create, which a faster worker may have done already.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class RepeatedSetup:
         self.began_at = time.time()
         self.barriers = 0
         self.created = set[str]()
+        self.asked_for = set[str]()
         self._hidden: HiddenPaths | None = None
         self._read: set[str] = set()
         self._changed: set[str] = set()
@@ -138,11 +140,14 @@ class RepeatedSetup:
         if not has_room or is_within(self._record.root, event.path):
             return
         self._changed.add(event.path)
+        is_first_use = not self._record.use_of(event.path, self._record.slot)
+        if is_first_use and event.operation is Operation.MAKE_FOLDER:
+            self.asked_for.add(event.path)
         if not os.path.lexists(event.path):
             use |= Use.CREATED_IN_SETUP
             if Use.FOLDER in self._record.use_of(event.path) and self._record.slot != MAIN:
                 self._record.add_pause(event.path, time.time())  # a scratch folder, which the set-up fills anew
-            self.created.update([] if self._record.use_of(event.path, self._record.slot) else [event.path])
+            self.created.update([event.path] if is_first_use else [])
         self._record.add(event.path, use, self.barriers)
 
     def _clash(self, path: str) -> Clash:

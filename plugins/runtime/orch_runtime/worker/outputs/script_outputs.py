@@ -7,7 +7,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import NoReturn
 
@@ -401,19 +401,33 @@ class ScriptOutputs:
             self._setup.put_back()
             self.begin_block(END)
 
-    @contextmanager
-    def for_job(self, *, on_all_workers: bool = False) -> Iterator[None]:
+    def for_job(self, *, on_all_workers: bool = False) -> AbstractContextManager[None]:
         """Return a context for code whose file writes another worker will complete if this worker dies.
 
         orch does not warn that files written in this context may be incomplete. Set `on_all_workers` if every worker
         runs the code. By default only one worker is assumed to run it, as with ``run.once``.
         """
+        return self._writing(lambda manner: manner & (Use.DIRECT if on_all_workers else Use.NONE))
+
+    @contextmanager
+    def for_script(self) -> Iterator[None]:
+        """Return a context that suspends :meth:`for_job` and :meth:`attempt`, for a hook of the script's own."""
+        once, self._once = self._once, None
+        try:
+            with self._writing(lambda _: Use.DIRECT | Use.UNWATCHED):
+                yield
+        finally:
+            self._once = once
+
+    @contextmanager
+    def _writing(self, change: Callable[[Use], Use]) -> Iterator[None]:
+        """Return a context in which the script's writes are recorded with other flags."""
         if not self._is_watching:
             yield
             return
         self._flush()
         before = self._training.manner
-        self._training.manner &= Use.DIRECT if on_all_workers else Use.NONE
+        self._training.manner = change(before)
         try:
             yield
         finally:
@@ -591,9 +605,9 @@ class ScriptOutputs:
     def _report_split_folders(self) -> None:
         earlier = self._training.earlier
         setup = self._setup
-        if earlier and (
-            folders := differences.split_output_folders(self._record, setup.created, earlier, setup.began_at)
-        ):
+        self._record.refresh()
+        created = setup.created | setup.asked_for.intersection(self._record.paths(Use.CREATED_IN_SETUP))
+        if earlier and (folders := differences.split_output_folders(self._record, created, earlier, setup.began_at)):
             self._warn(
                 f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
                 + ("" if self._record.is_adapted else ": name the folder after run.name or run.started_at")

@@ -134,6 +134,11 @@ class AdapterSession:
         return self._steps.main_worker
 
     @property
+    def stands_in_for_main(self) -> bool:
+        """Whether the job trains without a main worker, and this is its first member."""
+        return self.is_training and self.main_worker is None and bool(self._steps.is_first)
+
+    @property
     def main_prepares(self) -> bool:
         """Whether the worker in slot `w0` is still running the script's code before the training loop."""
         return self._session.main_prepares
@@ -334,6 +339,10 @@ class AdapterSession:
     def refuse(self, text: str) -> NoReturn:
         """End the job with the error `text`, which names a cause and a remedy, even if the script catches it."""
         raise self._session.loops.wrong(text)
+
+    def before_end(self, act: Callable[[], None]) -> None:
+        """Call `act` before this worker reports the end of training, after which the job can repeat no step."""
+        self._session.loops.context.main_code.before_end = act
 
     def repeat_main_code(self, step: GlobalStep, subjects: str, *, is_after_code: bool = False) -> None:
         """Let the job return to a checkpoint, because the main worker's code after `step` steps is incomplete.

@@ -601,11 +601,12 @@ class StepDriver:
         """Return the whole training state as it was at the start of the current step."""
         return self._state.snapshot()
 
-    def end(self, why: str, cursor: Cursor) -> None:
+    def end(self, why: str, cursor: Cursor, before_report: Callable[[], None] = lambda: None) -> None:
         """End training for the reason `why`, and write the last checkpoint.
 
         `cursor` is the position in the data at which the next batch would begin. Until the leader has committed the
-        job's end, this worker still sends its state to workers that need it.
+        job's end, this worker still sends its state to workers that need it. `before_report` is called once the
+        script has the final state, while the job can still return to a checkpoint.
         """
         self.guard.end_training()
         self.data_position.set_accumulating(accumulates=False)  # no step will need those gradients
@@ -619,4 +620,5 @@ class StepDriver:
         self._state.arrival.schedules = ()  # a resumed job may end without a loop over batches
         self._state.leave_batches()
         self.gradients.stop_watching()
+        before_report()
         self.ending.finish()

@@ -22,10 +22,8 @@ MAX_OVERFLOWS = 1024  # trials that do not count: a GradScaler may need 16 optim
 MAX_GRAPHS = 16  # distinct loss graphs that trigger a trial. A model that skips layers at random has many
 GRAPH_NODES = 64  # of the autograd graph, nearest to the loss, that identify it
 
-LOSS_OBSTACLE = (
-    "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
-    "mean over tokens)"
-)
+NO_MEAN = "the loss of a batch is not the mean of the losses of its parts"  # checkpoints hold these words
+LOSS_OBSTACLE = f"{NO_MEAN} (in-batch negatives, class weights, a sum, a mean over tokens, or mixup in `collate_fn`)"
 
 
 class Division(Enum):
@@ -166,7 +164,7 @@ class Evidence:
         if division is Division.NONE:
             return ""
         counts = self.split if division is Division.SPLIT else self.whole
-        if earlier.count(division) not in counts and (counts or self.obstacle == LOSS_OBSTACLE):
+        if earlier.count(division) not in counts and (counts or self.obstacle.startswith(NO_MEAN)):
             return "the gradient"
         pairs = [(earlier.sequence_rules, self.sequence_rules)]
         pairs += [(earlier.part_rules, self.part_rules)] if division is Division.SPLIT else []

@@ -1,0 +1,182 @@
+"""The rule that only one worker adds to the script's logs, so that they have each row once.
+
+A script for one process needs no test for the main process around ``open("scores.csv", "a")``, nor around an *update*:
+code that reads `scores.json` and writes it back with another row. But every worker runs those lines, with the same
+values. So all workers but the main one get an anonymous file in its place. The null device would not do, because
+`os.fsync` fails on it.
+
+Every worker writes a file that it has not read, because the script may go on to rename it, or give it to a subprocess.
+So any worker may create the file with the first row, and that worker makes the file's updates until the next step.
+"""
+
+import builtins
+import fcntl
+import hashlib
+import io
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from orch_runtime.api.patches import Patch
+from orch_runtime.api.script_source import is_own_module
+from orch_runtime.api.training import AdapterSession, calling_frames, outputs_folder, unobserved
+
+PATCH = Patch(
+    "{builtins,io}.open",
+    reason="Discards what a script for one process adds to a file, on all workers but one.",
+    off="--no-integrations",
+)
+PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
+LOADS_SAMPLES = ("torch.utils.data.", "orch_runtime.worker.data.", "orch_streams.")
+CREATED = "created-by-others"  # a folder with a note for each file that a worker besides the main one has created
+PATIENCE_S = 2.0  # for another worker that is writing a file
+POLL_S = 0.005
+
+
+def discard_while(
+    session: AdapterSession, is_same_on_all: Callable[[], bool], discarded: Callable[[str], None]
+) -> None:
+    """Apply the rule to this process's script whenever `is_same_on_all()` says that all workers run its present line.
+
+    `discarded` gets the path of each file that this worker leaves to the main worker.
+    """
+    if session.folder is None:
+        return
+    training_thread = threading.get_native_id()  # a forked process has another one
+    files = _StandIns(session, outputs_folder(session.folder, session.spec.name) / CREATED, discarded)
+
+    def open_file(original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        is_candidate = isinstance(file, str | os.PathLike) and threading.get_native_id() == training_thread
+        if is_candidate and is_same_on_all() and _is_by_script(sys._getframe(1)):
+            with unobserved():
+                if (stand_in := files.stand_in(os.path.abspath(os.fsdecode(file)), mode)) is not None:
+                    return original(f"/proc/self/fd/{stand_in}", mode, *args, **options)
+        return original(file, mode, *args, **options)
+
+    PATCH.replace_function("open", open_file, builtins, io)
+
+
+class _StandIns:
+    """The anonymous files that one worker's script gets in place of real ones. `notes` is the folder `CREATED`."""
+
+    def __init__(self, session: AdapterSession, notes: Path, discarded: Callable[[str], None]) -> None:
+        self._session = session
+        self._notes = notes
+        self._discarded = discarded
+        self._step = -1  # of the two sets
+        self._read: set[str] = set()  # since their last write
+        self._created: set[str] = set()
+        self._updated: dict[str, int] = {}  # as a single process would have left them
+        self._held_open: set[str] = set()  # by a writer, so that waiting for it is useless
+        self._appended = _anonymous(copy_of=None)  # the newest one for an append
+
+    def stand_in(self, path: str, mode: str) -> int | None:
+        """Return the descriptor of the file that the script gets for `path` and `mode`, or None for the real one."""
+        self._follow_step()
+        if "r" in mode and "+" not in mode:
+            self._read.add(path)
+            if path not in self._updated:
+                self._await_writers(path)
+            return self._updated.get(path)
+        is_update = path in self._read or mode in ("r+", "rt+", "r+t")  # a binary file may be a large array
+        self._read.discard(path)
+        if "a" in mode and not self._session.is_main:
+            self._discarded(path)
+            os.close(self._appended)
+            self._appended = _anonymous(copy_of=path if "+" in mode else None)
+            return self._updated.get(path, self._appended)
+        if "a" not in mode and is_update and os.path.isfile(path) and not self._makes_updates(path):
+            if not self._session.is_main:
+                self._discarded(path)
+            if path not in self._updated:
+                self._updated[path] = _anonymous(copy_of=path if "r" in mode else None)
+            return self._updated[path]
+        self._forget(path)
+        if not os.path.lexists(path):
+            self._note_creation(path)
+        return None
+
+    def _follow_step(self) -> None:
+        if self._step != self._session.steps_applied:
+            self._step = self._session.steps_applied
+            self._read.clear()
+            self._created.clear()
+            for path in [*self._updated] if self._session.is_main else ():
+                self._forget(path)
+
+    def _forget(self, path: str) -> None:
+        if (copy := self._updated.pop(path, None)) is not None:
+            os.close(copy)
+
+    def _makes_updates(self, path: str) -> bool:
+        if path in self._created or not self._session.is_main:
+            return path in self._created
+        with suppress(OSError):
+            return self._note_of(path).read_text() != self._moment
+        return True
+
+    def _note_creation(self, path: str) -> None:
+        """Record that this worker creates `path`. The note also holds when the job repeats the present step."""
+        self._created.add(path)
+        with suppress(OSError):  # a full disk does not end training
+            if self._session.is_main:
+                self._note_of(path).unlink()
+            else:
+                self._notes.mkdir(exist_ok=True)
+                self._note_of(path).write_text(self._moment)
+
+    def _note_of(self, path: str) -> Path:
+        return self._notes / hashlib.sha256(os.fsencode(os.path.relpath(path))).hexdigest()[:32]
+
+    @property
+    def _moment(self) -> str:
+        return f"{self._session.decisions.began_at} {self._step}"
+
+    def _await_writers(self, path: str) -> None:
+        """Wait while another worker is writing `path`, or the script would read half of it."""
+        deadline = time.monotonic() + PATIENCE_S
+        while path not in self._held_open and _is_being_written(path):
+            if time.monotonic() > deadline:
+                self._held_open.add(path)
+            time.sleep(POLL_S)
+
+
+def _anonymous(*, copy_of: str | None) -> int:
+    """Return the descriptor of a new file without a name, which has the content of the file `copy_of`."""
+    with tempfile.TemporaryFile() as file:
+        if copy_of is not None:
+            with suppress(FileNotFoundError), open(copy_of, "rb") as real:
+                shutil.copyfileobj(real, file)
+        return os.dup(file.fileno())
+
+
+def _is_being_written(path: str) -> bool:
+    """Return whether a process of this host has `path` open for writing, which makes Linux refuse a read lease."""
+    if not os.path.isfile(path):
+        return False
+    try:
+        with open(path, "rb", buffering=0) as file:
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # a writer that arrives would otherwise end this process
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _is_by_script(caller: FrameType) -> bool:
+    """Return whether the script opens the file, and not orch or a library for its own purposes, such as a lock.
+
+    A data set's code does not count, because each worker loads other samples and so has rows of its own.
+    """
+    modules = (str(frame.f_globals.get("__name__")) for frame in calling_frames(caller))
+    opener = next((name for name in modules if name.partition(".")[0] not in PASS_ON), "builtins")
+    return is_own_module(opener) and not any(name.startswith(LOADS_SAMPLES) for name in modules)
