@@ -999,7 +999,7 @@ def test_a_repeated_update_whose_earlier_content_is_not_kept_is_an_error(job, mo
 
 @pytest.mark.parametrize("entries", [1, 7])
 @pytest.mark.parametrize("is_doubled", [True, False])
-def test_an_update_that_is_not_undone_is_an_error_only_if_it_changes_the_file(job, monkeypatch, entries, is_doubled):
+def test_an_update_that_is_not_undone_is_an_error_only_if_it_adds_to_the_file(job, monkeypatch, entries, is_doubled):
     monkeypatch.setattr(updated_files, "LARGEST_BYTES", 10)
     update_results(job, range(entries))
     with job.worker(is_adapted=False):
@@ -1009,6 +1009,26 @@ def test_an_update_that_is_not_undone_is_an_error_only_if_it_changes_the_file(jo
         add_entry("new")
         job.reach(entries + 1)
     assert job.flaws == [UPDATED_TWICE] * is_doubled
+
+
+def test_a_repeated_update_that_only_changes_a_number_leaves_a_doubt_and_no_error(job, monkeypatch):
+    monkeypatch.setattr(result_warnings, "doubt", job.warnings.append)
+    update_results(job, range(1))
+    with job.worker(is_adapted=False):
+        job.reach(0)
+        Path("results.json").write_text(read("results.json").replace("0", "0.25"))
+        job.reach(1)
+    assert (job.flaws, ["its numbers may differ" in text for text in job.warnings]) == ([], [True])
+
+
+def test_a_row_that_another_worker_writes_in_place_of_the_main_worker_reaches_the_real_log(job):
+    for slot in ("w0", "w1"):
+        with job.worker(slot) as outputs, open("rows", "a") as file:
+            job.reach(0)
+            print("everywhere", file=file)
+            with outputs.for_job(), outputs.attempt("once", slot):
+                print(f"once-{slot}", file=file)
+    assert read("rows").split() == ["everywhere", "once-w0", "once-w1"]
 
 
 @pytest.mark.parametrize("lost_at", [1, 2, 3])

@@ -1,7 +1,7 @@
 """The effects of an evaluation before training that only a job's first workers run, such as Lightning's sanity check.
 
 A later worker skips it. So what it has changed in the script's variables, such as a best score, must be in the job's
-state, which otherwise has only the changes since training began.
+state, which otherwise has only the changes since training began. If it has created other objects, no worker skips it.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +10,10 @@ from typing import Any
 
 from torch import nn
 
+from orch_runtime.api.training import AdapterSession
 from orch_runtime.api.variables import Kind, Path, ScriptObjects, ScriptState, fingerprint_of
+
+SKIPPABLE = "#the early evaluation sets only values"  # the name of a decision, which every resumed job inherits
 
 
 class EarlyEvaluation:
@@ -20,11 +23,17 @@ class EarlyEvaluation:
         is_running_alike: Whether the evaluation is running, in a script for one process.
     """
 
-    def __init__(self, objects: ScriptObjects) -> None:
+    def __init__(self, session: AdapterSession, objects: ScriptObjects) -> None:
+        self._session = session
         self._objects = objects
         self.is_running_alike = False
         self._before: dict[Path, Any] = {}  # fingerprints, like `_after`
         self._after: dict[Path, Any] = {}
+
+    @property
+    def is_needless(self) -> bool:
+        """Whether this worker comes later, and gets all effects of the evaluation with the job's state."""
+        return self._session.comes_later and bool(self._session.decisions.get(SKIPPABLE))
 
     @contextmanager
     def running(
@@ -40,18 +49,21 @@ class EarlyEvaluation:
         objects = ScriptObjects(self._objects.scopes)
         objects.extend(scopes, ignored, owners, [*model.modules(), *model.parameters(), *model.buffers()])
         before = {path: fingerprint_of(entry) for path, entry in objects.table().entries.items()}
+        is_lazy = any(map(nn.parameter.is_lazy, model.parameters()))
         self.is_running_alike = is_alike
         try:
             yield
         finally:
             self.is_running_alike = False
-        # A later worker creates any other objects itself, in its first evaluation.
-        self._after = {
-            path: fingerprint_of(entry)
-            for path, entry in objects.table().entries.items()
-            if entry.kind is Kind.VALUE and (len(path) == 2 or path[:-1] in before)
-        }
-        self._before = {path: before[path] for path in self._after.keys() & before.keys()}
+        entries = objects.table().entries
+        after = {path: fingerprint_of(entry) for path, entry in entries.items()}
+        changed = [path for path in after if before.get(path) != after[path]]
+        if is_lazy or any(entries[path].kind is not Kind.VALUE for path in changed):
+            return
+        self._before = {path: before[path] for path in changed if path in before}
+        self._after = {path: after[path] for path in changed}
+        if self._session.is_main:
+            self._session.decisions.record(SKIPPABLE, True)
 
     def add_changes_to(self, state: ScriptState) -> None:
         """Let `state`, which has just begun, count those values as changed by training."""

@@ -75,7 +75,6 @@ def keeps_workers(loader: Any) -> bool:
     return bool(getattr(loader, "persistent_workers", False)) and knows_persistence(adapter_session())
 
 
-@functools.lru_cache(maxsize=1)
 def draws_order_seed(loader: Any) -> bool:
     """Return whether each loop over `loader` draws the seed of its order from PyTorch's global generator."""
     sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
@@ -83,6 +82,7 @@ def draws_order_seed(loader: Any) -> bool:
     return draws and knows_persistence(adapter_session())  # a job keeps the order with which it began
 
 
+@functools.lru_cache(maxsize=1)
 def knows_persistence(session: AdapterSession) -> bool:
     """Return False for a job that began before release 0.2.0. It keeps its order, in which every loop draws a seed."""
     return session.decisions.decide_at_first_start("persistent loaders", True, earlier=False)

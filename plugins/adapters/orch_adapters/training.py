@@ -193,7 +193,7 @@ class Training:
         # The integration plugins, including released ones, use these two names.
         self.warn = self.notices.warn
         self.note_loss = self.exchange.note_loss
-        self.early_evaluation = EarlyEvaluation(self.objects)
+        self.early_evaluation = EarlyEvaluation(self.session, self.objects)
         single_writes.discard_while(self.session, self._runs_common_code, self.main_statements.note_discarded_append)
 
     @property
@@ -304,7 +304,7 @@ class Training:
     def _runs_common_code(self) -> bool:
         """Return whether the script is for one process, and all workers run its present line with the same values."""
         has_own_samples = self.is_in_pass or self.main_statements.is_in_trial or self.is_sharing_evaluation
-        is_common = self.session.is_training and self.ranks <= 1
+        is_common = self.session.is_training and self.ranks <= 1 and not self.main_statements.is_in_statement
         return (is_common or self.early_evaluation.is_running_alike) and not has_own_samples
 
     def epochs(

@@ -3,7 +3,6 @@
 import builtins
 import io
 import os
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -143,10 +142,44 @@ def test_every_worker_writes_a_file_that_it_has_not_read(tmp_path, workers):
     assert ((tmp_path / "final").read_text(), workers["w1"].discarded) == ("new", [])
 
 
-def test_a_script_does_not_read_half_of_a_file_that_another_worker_is_writing(tmp_path, workers, monkeypatch):
-    is_waiting = threading.Event()
-    monkeypatch.setattr(single_writes, "PATIENCE_S", 60)
-    monkeypatch.setattr(single_writes, "time", SimpleNamespace(monotonic=lambda: 0, sleep=lambda _: is_waiting.set()))
-    with open(path := tmp_path / "table", "w") as file, ThreadPoolExecutor() as pool:
-        pool.submit(lambda: (is_waiting.wait(30), file.write("whole"), file.close()))
-        assert workers["w1"].run("seen = path.read_text()", path=path)["seen"] == "whole"
+def test_the_main_worker_updates_a_file_that_it_has_written_after_another_worker(tmp_path, workers):
+    path = tmp_path / "scores"
+    for name in ("w1", "w0"):
+        workers[name].run("path.write_text('a')", path=path)
+    for name in ("w1", "w0"):
+        workers[name].run(UPDATES["rewritten"], path=path, row="b")
+    assert (path.read_text(), workers["w1"].discarded) == ("ab", [str(path)])
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "for text in 'ab': path.write_text(text); path.read_text()",
+        "path.read_bytes()\nwith open(path, 'r+b') as file: file.write(b'b')",
+    ],
+)
+def test_a_scratch_file_and_a_binary_file_that_is_changed_in_place_stay_real(tmp_path, workers, source):
+    (path := tmp_path / "scratch").write_text("0")
+    workers["w1"].run(source, path=path)
+    assert (path.read_text(), workers["w1"].discarded) == ("b", [])
+
+
+def test_a_worker_sees_the_real_file_again_after_the_next_step(tmp_path, workers):
+    (path := tmp_path / "state").write_text("a")
+    workers["w1"].run(UPDATES["rewritten"], path=path, row="b")
+    path.write_text("edited")
+    workers["w1"].session.steps_applied += 1
+    assert workers["w1"].run("seen = path.read_text()", path=path)["seen"] == "edited"
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_read_waits_for_the_writer_unless_that_is_the_script_itself(tmp_path, workers, monkeypatch, is_own):
+    def finish_writing(_seconds):
+        file.write("whole")
+        file.close()
+
+    monkeypatch.setattr(single_writes, "time", SimpleNamespace(monotonic=lambda: 0, sleep=finish_writing))
+    if not is_own:
+        monkeypatch.setattr(single_writes, "open_for_writing", dict)
+    with open(path := tmp_path / "table", "w") as file:
+        assert workers["w1"].run("seen = path.read_text()", path=path)["seen"] == ("" if is_own else "whole")

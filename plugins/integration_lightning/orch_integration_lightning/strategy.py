@@ -60,7 +60,7 @@ from orch_runtime.api.training import warn_about_result
 PATCH = Patch(
     "lightning.LightningModule._on_before_batch_transfer",
     "lightning.Trainer._run_sanity_check",
-    "lightning.Trainer.fit_loop.{on_advance_end,on_run_end,epoch_loop._results.log}",
+    "lightning.Trainer.fit_loop.{on_advance_end,on_run_end,epoch_loop._results.log,epoch_loop.val_loop.run}",
     "lightning.Trainer._logger_connector.{log_metrics,on_batch_start}",
     "lightning.pytorch.loggers.Logger.log_metrics",
     "lightning.pytorch.callbacks.ModelCheckpoint.file_exists",
@@ -298,15 +298,15 @@ class OnOrch(MixedIn):
         }
 
     def _check_sanity(self, check: Callable[[], None]) -> None:
-        """Run Lightning's sanity check only at the job's start, because later it would log and save untrained weights.
-
-        A later worker still needs it to give lazy layers their shapes.
-        """
-        module = self.lightning_module
-        is_lazy = any(map(torch.nn.parameter.is_lazy, module.parameters()))
-        if self.training.session.comes_later and not is_lazy:
+        """Skip Lightning's sanity check after the job's start, where it would log and save untrained weights."""
+        evaluation = self.training.early_evaluation
+        if evaluation.is_needless:
+            loop = self._trainer.fit_loop.epoch_loop.val_loop
+            # The loaders are still set up, because the order of the training data depends on them.
+            with PATCH.temporarily(loop, "run", loop.setup_data):
+                check()
             return
-        with self.training.early_evaluation.running(module, **self._script_objects, is_alike=self.processes == 1):
+        with evaluation.running(self.lightning_module, **self._script_objects, is_alike=self.processes == 1):
             check()
 
     def process_dataloader(self, dataloader: Any) -> Any:

@@ -228,8 +228,12 @@ class CustomLoops:
         assert reader.loop is not None
         epoch = self._run.epoch
         known = [id(first_loader) for first_loader in self._first_loaders]
-        if self._read == (loader, reader.loop, epoch) and _is_shuffled(loader):
-            self.training.session.refuse(SECOND_PASS.format(line=reader.loop.lineno))
+        if self._read == (loader, reader.loop, epoch):
+            problem = SECOND_PASS.format(line=reader.loop.lineno)
+            if (is_shuffled := _is_shuffled(loader)) is None:
+                self.training.session.warn(f"if its sampler shuffles, {problem}")
+            elif is_shuffled:
+                self.training.session.refuse(problem)
         self._read = loader, reader.loop, epoch
         if not self.epochs.are_counted:
             self._order["first"] = 0
@@ -350,12 +354,15 @@ def _is_from_accelerate(value: object) -> bool:
     return type(value).__module__.partition(".")[0] == "accelerate"
 
 
-def _is_shuffled(loader: Any) -> bool:
-    """Return whether the passes over `loader` have different orders, by drawing a few from a copy of its sampler."""
+def _is_shuffled(loader: Any) -> bool | None:
+    """Return whether the passes over `loader` have different orders, or None if its sampler cannot be copied to try."""
     if isinstance(loader.dataset, IterableDataset):
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    sampler = copy.deepcopy(sampler, {id(loader.dataset): loader.dataset})
+    try:
+        sampler = copy.deepcopy(sampler, {id(loader.dataset): loader.dataset})
+    except Exception:  # noqa: BLE001 - it may hold an open file or a lock, which raise errors of their own
+        return None
     orders = set()
     with Generators.now():
         for number in range(COMPARED_ORDERS):

@@ -33,7 +33,6 @@ def test_collectives_over_values_from_the_forward_pass_give_the_same_results_as_
         ("always wrong", "the gradient depends on its result"),
         pytest.param("wrong if ranks differ", "the gradient depends on its result", marks=pytest.mark.thorough),
         ("guarded", "skips the code for the other ones of 2 ranks, and the gradient depends on its result"),
-        pytest.param("guarded and unknown", "orch cannot run that code", marks=pytest.mark.thorough),
         pytest.param("logged", "so early_total would differ", marks=pytest.mark.thorough),
     ],
 )
@@ -47,5 +46,5 @@ def test_a_collective_that_would_make_a_result_wrong_is_refused_before_the_first
 def test_a_collective_whose_effect_is_unknown_causes_a_warning_in_the_job_summary(tmp_path):
     ended = on_orch(tmp_path, "doubtful")
     assert ended.code == 0, ended.output
-    phrases = ["returns its argument", "gather_object()", "broadcast()"]
+    phrases = ["is_initialized()", "returns its argument", "gather_object()", "broadcast()"]
     assert [phrase for phrase in phrases if phrase not in str(ended.summary["warnings"])] == [], ended.output

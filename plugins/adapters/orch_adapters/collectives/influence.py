@@ -51,8 +51,6 @@ class InfluenceTest:
         if guards:
             problem = f"{_listed(guards)} is false, so the loss skips the code for the other ones of {ranks} ranks"
         runs = self._compute_all() if is_possible else None
-        if runs is None and guards and is_possible:
-            raise NeedsTorchrun(f"{problem}, and orch cannot run that code to see whether it matters", ranks)
         if runs is None:
             self._session.warn(f"{problem}. If the weights depend on its result, use `orch torchrun`")
             return

@@ -6,7 +6,7 @@ values. So all workers but the main one get an anonymous file in its place. The 
 `os.fsync` fails on it.
 
 Every worker writes a file that it has not read, because the script may go on to rename it, or give it to a subprocess.
-So any worker may create the file with the first row, and that worker makes the file's updates until the next step.
+So another worker may be the first to create the table. It then makes the table's updates until the next step.
 """
 
 import builtins
@@ -28,7 +28,7 @@ from typing import Any
 
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.script_source import is_own_module
-from orch_runtime.api.training import AdapterSession, calling_frames, outputs_folder, unobserved
+from orch_runtime.api.training import AdapterSession, calling_frames, open_for_writing, outputs_folder, unobserved
 
 PATCH = Patch(
     "{builtins,io}.open",
@@ -37,7 +37,7 @@ PATCH = Patch(
 )
 PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
 LOADS_SAMPLES = ("torch.utils.data.", "orch_runtime.worker.data.", "orch_streams.")
-CREATED = "created-by-others"  # a folder with a note for each file that a worker besides the main one has created
+CREATED = "created"  # a folder with notes that say in which step the main worker, or another, has created a file
 PATIENCE_S = 2.0  # for another worker that is writing a file
 POLL_S = 0.005
 
@@ -72,45 +72,51 @@ class _StandIns:
         self._session = session
         self._notes = notes
         self._discarded = discarded
-        self._step = -1  # of the two sets
+        self._step = -1  # of the next three attributes
         self._read: set[str] = set()  # since their last write
-        self._created: set[str] = set()
-        self._updated: dict[str, int] = {}  # as a single process would have left them
+        self._written: set[str] = set()  # for real, and without having been read
+        self._updated: dict[str, int] = {}  # the descriptors of the stand-ins for updated files
         self._held_open: set[str] = set()  # by a writer, so that waiting for it is useless
-        self._appended = _anonymous(copy_of=None)  # the newest one for an append
+        self._appended = _anonymous(copy_of=None)  # the newest stand-in for an append
 
     def stand_in(self, path: str, mode: str) -> int | None:
         """Return the descriptor of the file that the script gets for `path` and `mode`, or None for the real one."""
         self._follow_step()
+        if "a" in mode:
+            return None if self._session.is_main else self._for_append(path, mode)
         if "r" in mode and "+" not in mode:
             self._read.add(path)
             if path not in self._updated:
                 self._await_writers(path)
             return self._updated.get(path)
-        is_update = path in self._read or mode in ("r+", "rt+", "r+t")  # a binary file may be a large array
+        is_update = path in self._read if "w" in mode else "r" in mode and "b" not in mode  # "r+b" may map an array
         self._read.discard(path)
-        if "a" in mode and not self._session.is_main:
-            self._discarded(path)
-            os.close(self._appended)
-            self._appended = _anonymous(copy_of=path if "+" in mode else None)
-            return self._updated.get(path, self._appended)
-        if "a" not in mode and is_update and os.path.isfile(path) and not self._makes_updates(path):
-            if not self._session.is_main:
-                self._discarded(path)
-            if path not in self._updated:
-                self._updated[path] = _anonymous(copy_of=path if "r" in mode else None)
-            return self._updated[path]
+        if is_update and os.path.isfile(path):
+            return None if self._makes_updates(path) else self._for_update(path, mode)
         self._forget(path)
-        if not os.path.lexists(path):
-            self._note_creation(path)
+        self._note_write(path)
         return None
 
+    def _for_append(self, path: str, mode: str) -> int:
+        self._discarded(path)
+        os.close(self._appended)
+        self._appended = _anonymous(copy_of=path if "+" in mode else None)
+        return self._updated.get(path, self._appended)
+
+    def _for_update(self, path: str, mode: str) -> int:
+        if not self._session.is_main:
+            self._discarded(path)
+        if path not in self._updated:
+            self._updated[path] = _anonymous(copy_of=path if "r" in mode else None)
+        return self._updated[path]
+
     def _follow_step(self) -> None:
+        """Return to the real files once a step has shown that the other workers are done with them."""
         if self._step != self._session.steps_applied:
             self._step = self._session.steps_applied
             self._read.clear()
-            self._created.clear()
-            for path in [*self._updated] if self._session.is_main else ():
+            self._written.clear()
+            for path in [*self._updated]:
                 self._forget(path)
 
     def _forget(self, path: str) -> None:
@@ -118,24 +124,29 @@ class _StandIns:
             os.close(copy)
 
     def _makes_updates(self, path: str) -> bool:
-        if path in self._created or not self._session.is_main:
-            return path in self._created
-        with suppress(OSError):
-            return self._note_of(path).read_text() != self._moment
-        return True
+        """Return whether this worker is the one that updates `path` in the present step."""
+        if self._session.is_main:
+            return path in self._written or not self._is_new(path, of_main=False)
+        return path in self._written and not self._is_new(path, of_main=True)  # it may be a scratch file of its own
 
-    def _note_creation(self, path: str) -> None:
-        """Record that this worker creates `path`. The note also holds when the job repeats the present step."""
-        self._created.add(path)
-        with suppress(OSError):  # a full disk does not end training
-            if self._session.is_main:
-                self._note_of(path).unlink()
-            else:
+    def _note_write(self, path: str) -> None:
+        """Record that this worker writes `path` anew. A note also holds when the job repeats the present step."""
+        self._written.add(path)
+        is_main = self._session.is_main
+        if not os.path.lexists(path) or (is_main and self._is_new(path, of_main=False)):
+            with suppress(OSError):  # a full disk does not end training
                 self._notes.mkdir(exist_ok=True)
-                self._note_of(path).write_text(self._moment)
+                self._note_of(path, of_main=is_main).write_text(self._moment)
 
-    def _note_of(self, path: str) -> Path:
-        return self._notes / hashlib.sha256(os.fsencode(os.path.relpath(path))).hexdigest()[:32]
+    def _is_new(self, path: str, *, of_main: bool) -> bool:
+        """Return whether the main worker, or else another one, has created `path` in the present step."""
+        with suppress(OSError):
+            return self._note_of(path, of_main=of_main).read_text() == self._moment
+        return False
+
+    def _note_of(self, path: str, *, of_main: bool) -> Path:
+        name = hashlib.sha256(os.fsencode(os.path.relpath(path))).hexdigest()[:32]
+        return self._notes / f"{name}-{'main' if of_main else 'other'}"
 
     @property
     def _moment(self) -> str:
@@ -143,10 +154,15 @@ class _StandIns:
 
     def _await_writers(self, path: str) -> None:
         """Wait while another worker is writing `path`, or the script would read half of it."""
+        if path in self._held_open or not _is_being_written(path):
+            return
+        if os.path.realpath(path) in open_for_writing().values():  # such as a temporary file of the script's
+            return
         deadline = time.monotonic() + PATIENCE_S
-        while path not in self._held_open and _is_being_written(path):
+        while _is_being_written(path):
             if time.monotonic() > deadline:
                 self._held_open.add(path)
+                return
             time.sleep(POLL_S)
 
 

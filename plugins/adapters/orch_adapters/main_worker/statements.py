@@ -221,6 +221,11 @@ class MainStatements:
         self._session.set_main_duties(MainDuties.TRAINING if self.sites else MainDuties.END)
 
     @property
+    def is_in_statement(self) -> bool:
+        """Whether this is the main worker, and is running a statement that the others skip."""
+        return self._running is not None
+
+    @property
     def may_test_rank_unseen(self) -> bool:
         """Whether the script has a function that may check its rank without orch noticing at run time.
 

@@ -37,7 +37,7 @@ for _ in range(2):
             negatives = [torch.empty_like(mask) for _ in range(dist.get_world_size())]
             dist.all_gather(negatives, mask)
             loss = loss + (errors @ torch.cat(negatives).T).mean()
-        elif FORM == "guarded and unknown" and is_initialized():
+        elif FORM == "doubtful" and is_initialized():
             dist.all_gather_object([None, None], loss.item())
         guarded_mean = mean.clone()
         if dist.is_initialized():

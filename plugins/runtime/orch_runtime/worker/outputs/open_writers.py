@@ -122,14 +122,16 @@ class OpenWriters:
         """Return the flags, such as `os.O_APPEND`, with which the script has opened a file that is in `buffered`."""
         return fcntl.fcntl(self._objects_of(path)[0], fcntl.F_GETFL)
 
-    def redirect(self, path: str, other: os.PathLike[str]) -> None:
-        """Send whatever the script writes to its open file `path` from now on to the file `other`."""
+    def redirect(self, path: str, other: os.PathLike[str]) -> list[Any]:
+        """Send whatever the script writes to its open file `path` to the file `other`, and return its file objects."""
+        files = self._objects_of(path)
         with open(other, "ab") as target:
-            for file in self._objects_of(path):
+            for file in files:
                 file.flush()
                 os.dup2(target.fileno(), file.fileno(), inheritable=False)
                 del self._files[file]
         self._sizes.pop(path, None)
+        return files
 
     def _objects_of(self, path: str) -> list[Any]:
         return [file for file, file_path in self._files.items() if file_path == path]

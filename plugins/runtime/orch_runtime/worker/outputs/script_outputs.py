@@ -363,7 +363,8 @@ class ScriptOutputs:
             if self._block is None and kind == "once":  # the main worker would make the call if it were alive
                 self._training.allow_folders_again()
         try:
-            yield
+            with nullcontext() if self._shared_logs is None else self._shared_logs.passing_on():
+                yield
         finally:
             self._once = None
 

@@ -10,8 +10,10 @@ file gets its lines back if the main worker turns out not to open that path.
 
 import logging
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 from logging.handlers import BaseRotatingHandler
 from pathlib import Path
 from typing import IO, Any
@@ -20,7 +22,7 @@ from orch_core.contracts.ids import MAIN
 from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.outputs.doubled_rows import tells_workers_apart
 from orch_runtime.worker.outputs.file_events import is_observed, unobserved
-from orch_runtime.worker.outputs.open_writers import OpenWriters
+from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use
 
 PATCH = Patch(
@@ -39,6 +41,7 @@ class SharedLogs:
         self._record = record
         self._writers = writers
         self._is_in_setup = True
+        self._diverted: dict[str, list[IO[Any]]] = {}  # the script's file objects, by the real path
         self._undecided: list[tuple[logging.FileHandler, str, IO[Any]]] = []  # with the real path and the own file
 
     @contextmanager
@@ -64,8 +67,29 @@ class SharedLogs:
             with suppress(OSError):  # a full disk does not end training
                 flags = self._writers.flags_of(path)
                 if not flags & os.O_RDWR and self._is_mains(path, appends=bool(flags & os.O_APPEND)):
-                    self._writers.redirect(path, self._own_path(path))
+                    self._diverted.setdefault(path, []).extend(self._writers.redirect(path, self._own_path(path)))
                     self._record.add(path, Use.DIVERTED)
+
+    @contextmanager
+    def passing_on(self) -> Iterator[None]:
+        """Return a context for code that runs in place of the main worker, whose lines reach the real logs."""
+        sizes = self._sizes()
+        try:
+            yield
+        finally:
+            for path, size in self._sizes().items():
+                if size > (start := sizes.get(path, 0)):
+                    with unobserved(), suppress(OSError), open(self._own_path(path), "rb") as own:
+                        own.seek(start)
+                        with open(path, "ab") as real:
+                            shutil.copyfileobj(own, real)
+
+    @unobserved()
+    def _sizes(self) -> dict[str, int]:
+        for file in chain(*self._diverted.values()):
+            with suppress(OSError, ValueError):  # the script may have closed it
+                file.flush()
+        return {path: size_of(str(self._own_path(path))) for path in self._diverted}
 
     def _open_for(self, handler: logging.FileHandler, plain: Callable[[logging.FileHandler], IO[Any]]) -> IO[Any]:
         path = os.path.realpath(handler.baseFilename)
@@ -98,6 +122,7 @@ class SharedLogs:
                 self._writers.note_open(path, os.path.getsize(path))
 
     def _keep_diverted(self, handler: logging.FileHandler, path: str) -> None:
+        self._diverted.setdefault(path, [])  # a handler flushes each record itself
         self._record.add(path, Use.DIVERTED)
         if isinstance(handler, BaseRotatingHandler):  # it would rename the main worker's files
             handler.baseFilename = str(self._own_path(path))

@@ -5,10 +5,9 @@ the content from before each update. When the job returns to an earlier point, t
 there, and what it has now is kept in the job's folder.
 
 Checksums from before and after each update reveal whether anything else has changed the file. It is then left alone,
-as is one whose earlier content is unknown. If the repeated code changes such a file, the job fails at its end.
+as is one whose earlier content is unknown. If the repeated code adds to such a file, the job fails at its end.
 """
 
-import hashlib
 import os
 import shutil
 import sqlite3
@@ -24,12 +23,13 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from orch_runtime.local.kept_files import shown
+from orch_runtime.local.kept_files import PIECE_BYTES, is_text, shown
 from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.interrupted_block import FailAtEnd
 from orch_runtime.worker.outputs.log_marks import REMOVED
 from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Point
+from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.user_code.script_code import is_own_module
 
 FILE = "updates.db"
@@ -64,6 +64,13 @@ class Update(NamedTuple):
     after: int | None
 
 
+class Extent(NamedTuple):
+    """A file's checksum, and a number that grows with each entry: a text's commas and lines, or else its size."""
+
+    checksum: int
+    entries: int
+
+
 class UpdatedFiles:
     """The main worker's record of such updates, in the folder `outputs`.
 
@@ -85,7 +92,7 @@ class UpdatedFiles:
         self._unrestored: dict[str, Point] = {}  # the files that have kept later updates, with the last one's point
         self._restored: dict[str, Point] = {}  # the other files, with the point of the first update that was undone
         self._unrecorded_until = BEFORE_TRAINING  # the code before this point may have made updates without a record
-        self._expected: dict[str, bytes] = {}  # the digests that the present point's code must leave unchanged
+        self._expected: dict[str, Extent] = {}  # of the files that the present point's code should leave unchanged
 
     def record(self, event: FileEvent, point: Point, *, was_read: bool) -> bool:
         """Record a file operation of the code at `point`, and return whether it can be undone.
@@ -138,8 +145,8 @@ class UpdatedFiles:
 
     def _record_update(self, path: str, point: Point, content: bytes | None) -> bool:
         before = TOO_LARGE if content is None else zlib.crc32(content)
-        if self._has_own_result(path, point):
-            self._expected.setdefault(path, _digest(path) if content is None else hashlib.sha256(content).digest())
+        if self._has_own_result(path, point) and (extent := _extent(path)) is not None:
+            self._expected.setdefault(path, extent)
         self._created.pop(path, None)
         row = self._add(path, point, before, content)
         if content is None:
@@ -160,13 +167,13 @@ class UpdatedFiles:
             with suppress(sqlite3.Error):  # the update then counts as interrupted
                 self._execute("UPDATE updates SET after = ? WHERE rowid = ?", _checksum(path), row)
         expected, self._expected = self._expected, {}
-        for path, digest in expected.items():
-            if _digest(path) not in (digest, b""):
-                self._fail_at_end(
-                    f"code that updates {shown(path)} has run twice, and orch could not undo its first run, so entries "
-                    f"may be there twice: correct that file",
-                    [path],
-                )
+        for path, before in expected.items():
+            after = _extent(path) or before
+            problem = f"code that updates {shown(path)} has run twice, and orch could not undo its first run"
+            if after.entries > before.entries:
+                self._fail_at_end(f"{problem}, so entries may be there twice: correct that file", [path])
+            elif after != before:  # a time or an older model would be harmless, but a counter would not
+                result_warnings.doubt(f"{problem}, so its numbers may differ")
 
     def rewind(self, point: Point, reached: Point, *, has_restored: bool) -> None:
         """Give the updated files the contents that they had at `point`, if the job has returned there from `reached`.
@@ -286,8 +293,12 @@ def _checksum(path: str) -> int | None:
     return zlib.crc32(content)
 
 
-def _digest(path: str) -> bytes:
-    """Return the SHA-256 hash of the file `path`, however large it is, or b"" if it cannot be read."""
+def _extent(path: str) -> Extent | None:
+    """Measure the file `path`, however large it is. Return None if it cannot be read."""
+    checksum = separators = 0
     with suppress(OSError), open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
-    return b""
+        while piece := file.read(PIECE_BYTES):
+            checksum = zlib.crc32(piece, checksum)
+            separators += piece.count(b",") + piece.count(b"\n")
+        return Extent(checksum, separators if is_text(path) else file.tell())
+    return None
