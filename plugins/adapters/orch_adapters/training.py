@@ -285,7 +285,7 @@ class Training:
         self.run.keep(indirect=self._indirect_state)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
-        self.session.before_end(self.main_statements.repeat_missed_steps)
+        self.session.before_end(self._repeat_missed_steps)
         self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
         self.collectives.activate()
         group_test.watch(self.collectives, self.ranks)
@@ -383,10 +383,14 @@ class Training:
             self._indirect_state.report_losses(self.session.doubt)
         self.histories.check(is_end=is_end)
         self.session.outputs.advance()
-        self.main_statements.repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
+        self._repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
         self.reports.catch_up()
         self.main_statements.catch_up(self.notices.inform, is_end=is_end and not self.is_stopped)
         self.main_statements.pass_step()
+
+    def _repeat_missed_steps(self) -> None:
+        self.reports.remove_partial_rows()
+        self.main_statements.repeat_missed_steps()
 
     def close_step(self) -> None:
         """Discard the recovery data that is no longer needed once the step's gradients are exchanged.

@@ -96,18 +96,27 @@ class MissedReports:
         if self._session.main_worker is not None:
             self._reports.clear()
 
-    def catch_up(self) -> None:
-        """Send the metrics that a dead worker logged but did not deliver to experiment trackers such as MLflow.
-
-        This does nothing unless this worker has just taken over as rank 0.
-        """
-        has_arrived, self._has_loaded_state = self._has_loaded_state, False
+    def _unsent(self) -> list[tuple[Duty, Any]]:
+        """Return the reports that a dead worker has not delivered, if this worker has just taken over as rank 0."""
         is_unknown = self._session.resumed_at and self._journal.passed < 0  # these may be other trackers
-        if has_arrived and self._session.is_main and not is_unknown:
-            for duty, report in [pending for pending in self._reports if self._journal.is_missing(pending[0])]:
-                with self._delivery(duty, is_new=True):
-                    self.deliver(report)
-                self._journal.complete(duty)
+        if is_unknown or not (self._has_loaded_state and self._session.is_main):
+            return []
+        return [pending for pending in self._reports if self._journal.is_missing(pending[0])]
+
+    def remove_partial_rows(self) -> None:
+        """Remove the rows of the report in which a sender has died, as the next workers could not identify them."""
+        for duty, _ in self._unsent():
+            with self._delivery(duty, is_new=True):
+                pass
+
+    def catch_up(self) -> None:
+        """Send the metrics that a dead worker logged but did not deliver to experiment trackers such as MLflow."""
+        unsent = self._unsent()
+        self._has_loaded_state = False
+        for duty, report in unsent:
+            with self._delivery(duty, is_new=True):
+                self.deliver(report)
+            self._journal.complete(duty)
 
     def state_dict(self) -> dict[str, Any]:
         # A worker that gets the script's variables from a snapshot makes the reports since that snapshot again.
