@@ -458,7 +458,9 @@ def test_a_total_that_only_one_worker_resets_is_refused(loop):
         job.finish()
 
 
-def test_an_evaluation_adds_to_each_workers_own_total():
+@pytest.mark.parametrize("batch_size", [3, 6, 12])  # the last one leaves a worker without a batch
+def test_an_evaluation_adds_to_each_workers_own_total(monkeypatch, batch_size):
+    monkeypatch.setitem(LOOPS, "evaluation", LOOPS["evaluation"].replace("data, 3", f"data, {batch_size}"))
     train = script("evaluation", "lasting += len(x)", "lasting", "lasting = 0", then=RESET)
     job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
     job.finish()

@@ -38,6 +38,7 @@ class EvaluationValues:
         self.site = site
         self._observed = NOTHING
         self._parts: list[Outcome] = []
+        self._starts_apart = False  # this worker has had no batch, and began with other values than those that had
 
     @property
     def can_divide(self) -> bool:
@@ -74,14 +75,17 @@ class EvaluationValues:
         if not parts:
             return True
         self._findings.has_merged = True
-        evidence = self._findings[self.site.name]
-        if any(unsent_names(part) or not _names(part) <= {*evidence.verified} for part in parts):
-            return False
         if differing_starts(message.starts for message in messages):
             return False
         objects = self.site.variables.objects
-        objects.changing.update(path for part in parts for path in part.changes)
+        paths = {path for part in parts for path in part.changes}
+        objects.changing.update(paths)
         start = Snapshot(objects)
+        starts = [*(message.starts for message in messages), starts_of(paths, start)]
+        self._starts_apart = bool(differing_starts(starts))
+        evidence = self._findings[self.site.name]
+        if self._starts_apart or any(unsent_names(part) or not _names(part) <= {*evidence.verified} for part in parts):
+            return False
         rules = outcomes.with_declared(evidence.sequence_rules, outcomes.declared_rules(start.table)[1])
         merge = functools.partial(value_merger.merged, rules=rules, otherwise=_no_rule, needs_agreement=True)
         try:
@@ -104,7 +108,8 @@ class EvaluationValues:
         rules = dict(known.sequence_rules)
         names = _names(whole).union(*map(_names, self._parts))
         fits = _names(whole) <= set[str]().union(*map(_names, self._parts)) and not any(map(unsent_names, self._parts))
-        for parts, value, candidates in _comparisons(self._parts, whole, variables.start) if fits else ():
+        is_comparable = fits and not self._starts_apart  # a verdict of its own would part this worker from the others
+        for parts, value, candidates in _comparisons(self._parts, whole, variables.start) if is_comparable else ():
             for name, fitting in merge_rules.matching(parts, value, candidates, EXACT, {}):
                 if len(parts.values) > 1:
                     fitting = rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
