@@ -123,7 +123,7 @@ def test_a_resumed_job_inherits_the_doubt_about_a_files_first_entry(tmp_path):
     for options in ((), ("--resume",)):
         summary = run_job(tmp_path, *options, after_epoch=UPDATE.format(4)).summary
         assert not summary["bit_exact"]
-        assert "code that updates done.pt runs again" in summary["inexact"]
+        assert "code that updates done.pt has run twice" in summary["inexact"]
 
 
 HIDDEN_LOGGER = """
