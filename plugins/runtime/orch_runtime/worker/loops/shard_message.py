@@ -79,8 +79,8 @@ def _with_references(value: Any, others: dict[str, Any]) -> Any:
         return [item if type(item) is float else _with_references(item, others) for item in value]
     if kind is dict and SHAPE in value:
         return value
-    if kind is dict and all(map(_is_plain_text, value)):
-        return {key: item if type(item) is float else _with_references(item, others) for key, item in value.items()}
+    if kind is dict and all(map(_is_plain_text, items := value.copy())):  # another thread may change it
+        return {key: item if type(item) is float else _with_references(item, others) for key, item in items.items()}
     if kind in (float, bool) or value is None or _is_plain_text(value) or (kind is int and value.bit_length() < 64):
         return value
     name = str(len(others))

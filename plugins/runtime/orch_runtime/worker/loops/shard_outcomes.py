@@ -26,7 +26,7 @@ NO_RULE = (
     "{name} covers only one shard of the batch, and no sum, mean or concatenation gives its value for the whole batch "
     "(the loop at {where}): compute it after loss.backward() from the outputs and labels, give it to run.log() before "
     "that call for a mean over the shards, or use --shards 1. If it hands a hidden state to the next batch, give it to "
-    "run.carry()"
+    "run.carry(). If another thread changes it, pass the values through a queue.Queue"
 )
 DIFFERS = (
     "{name} differs between the workers, so their shards of the batch cannot be added to it (the loop at {where}): "

@@ -117,14 +117,15 @@ class Packer:
             return {"deque": self._items(value, where), "maxlen": value.maxlen}
         if kind in (dict, OrderedDict, Counter) or isinstance(value, defaultdict):
             name = "ordered" if kind is OrderedDict else "counter" if kind is Counter else "dict"
-            return {name: [[self.pack(k, where), self.pack(v, f"{where}.{self._label(k)}")] for k, v in value.items()]}
+            items = [*value.items()]  # a thread of the script may change the dictionary meanwhile
+            return {name: [[self.pack(k, where), self.pack(v, f"{where}.{self._label(k)}")] for k, v in items]}
         raise _unknown(value, where)
 
     def _pack_list(self, values: list[Any], where: str) -> list[Any]:
         return self._items(values, where)
 
     def _items(self, values: Iterable[Any], where: str, first: int = 0) -> list[Any]:
-        return [self.pack(item, f"{where}.{i}") for i, item in enumerate(values, first)]
+        return [self.pack(item, f"{where}.{i}") for i, item in enumerate([*values], first)]
 
     def _label(self, key: Any) -> str:
         return (self._name_of(key) if isinstance(key, Tensor) else None) or str(key)

@@ -329,7 +329,7 @@ def _qualifies(path: Path, part: Table) -> bool:
 
 def _keys_and_items(holder: Any) -> list[Any]:
     """Return the items of a collection. For a mapping, return its keys and values in turn."""
-    return [part for pair in holder.items() for part in pair] if hasattr(holder, "items") else [*holder]
+    return [part for pair in [*holder.items()] for part in pair] if hasattr(holder, "items") else [*holder]
 
 
 def _are_same(old: Sequence[Any], now: Sequence[Any]) -> bool:

@@ -135,7 +135,7 @@ def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[st
         if isinstance(value, Tensor):
             yield name, Place(holder, key, value, bool(keys) and keys[0] in MEASURES)
         elif isinstance(value, MutableMapping):
-            yield from ((f"{name}.{item}", Place(value, item, value[item])) for item in value)
+            yield from ((f"{name}.{item}", Place(value, item, held)) for item, held in [*value.items()])
         else:
             yield name, Place(holder, key, value)
 

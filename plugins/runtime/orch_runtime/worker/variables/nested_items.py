@@ -130,5 +130,5 @@ def _items(value: Any) -> Iterable[tuple[Any, Any]]:
         return ()
     if not isinstance(value, dict) and len(value) > NESTED_ITEMS and type(value[-1]) in SCALARS:
         return ()
-    items = value.items() if isinstance(value, dict) else enumerate(value)
+    items = [*value.items()] if isinstance(value, dict) else enumerate([*value])  # another thread may change it
     return [(key, item) for key, item in items if type(item) not in SCALARS]

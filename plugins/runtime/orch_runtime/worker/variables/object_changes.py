@@ -133,10 +133,11 @@ class Saved:
         if old is None:
             return [*islice(now, self._mark, None)] if now is self.value and len(now) > self._mark else None
         is_full = isinstance(now, deque) and len(now) == now.maxlen
+        items = _items(now)
         for dropped in range(len(old) if is_full else 1):
             kept = len(old) - dropped
-            if len(now) > kept and all(map(is_equal, islice(old, dropped, None), now)):
-                return [*islice(now, kept, None)]
+            if len(items) > kept and all(map(is_equal, islice(old, dropped, None), items)):
+                return items[kept:]
         return None
 
     def restore(self) -> None:
@@ -346,7 +347,7 @@ def detached(value: Any) -> Any:
     if type(value) in (list, tuple):
         return type(value)(map(detached, value))
     if type(value) is dict:
-        return {key: detached(item) for key, item in value.items()}
+        return {key: detached(item) for key, item in [*value.items()]}
     return copy.copy(value) if isinstance(value, dict | set | deque) else value
 
 
@@ -370,8 +371,9 @@ def is_equal(value: Any, other: Any) -> bool:
     if isinstance(value, np.ndarray):
         return np.array_equal(value, other)
     if isinstance(value, list | tuple | deque):
-        return len(value) == len(other) and all(map(is_equal, value, other))
+        return len(value) == len(other) and all(map(is_equal, _items(value), _items(other)))
     if isinstance(value, dict):
+        value, other = {**value}, {**other}  # another thread may change them
         return value.keys() == other.keys() and all(is_equal(item, other[key]) for key, item in value.items())
     return isinstance(value, (*SCALARS, *COLLECTIONS, np.generic)) and bool(value == other)
 
@@ -434,6 +436,6 @@ def _has_same_items(collection: Any, backup: Any) -> bool:
     return all(map(operator.is_, _items(collection), _items(backup)))
 
 
-def _items(collection: Any) -> Iterable[Any]:
-    items: Iterable[Any] = collection.values() if isinstance(collection, dict) else collection
-    return items
+def _items(collection: Any) -> list[Any]:
+    """Return a collection's present items. A loop over the collection itself fails if another thread changes it."""
+    return [*collection.values()] if isinstance(collection, dict) else [*collection]

@@ -57,12 +57,13 @@ class ObjectFilter:
         attributes = getattr(value, "__dict__", {} if own_slots(kind) else None)
         if not isinstance(attributes, dict) or isinstance(value, Enum):
             return False
-        if self.skips_shared and any(package_of(type(item)) in THREADING for item in attributes.values()):
+        kinds = {*map(type, [*attributes.values()])}  # a copy, because another thread may change the object
+        if self.skips_shared and any(package_of(held) in THREADING for held in kinds):
             return False
         if id(value) in self._owners or is_own(kind) or kind in (SimpleNamespace, argparse.Namespace):
             return True
         has_state = hasattr(kind, "state_dict") and package_of(kind) not in FRAMEWORKS
-        return has_state or all(map(is_plain, {*map(type, attributes.values())}))
+        return has_state or all(map(is_plain, kinds))
 
     def is_watched(self, module: nn.Module) -> bool:
         """Return whether orch must track the plain Python attributes of an `nn.Module` as training state.

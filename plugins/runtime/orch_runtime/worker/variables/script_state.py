@@ -320,10 +320,18 @@ def _summary(is_saved: Callable[[Any], bool], value: Any) -> Any:
     if isinstance(value, np.ndarray):
         return value.shape, checksum(value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20)
     if isinstance(value, list | tuple | deque | dict):
-        items = value.values() if isinstance(value, dict) else value
-        is_flat = len(value) <= MANY * MANY and all(type(item) in (int, float) for item in islice(items, 3))
-        some = items if is_flat or len(value) <= MANY else chain(islice(items, 16), islice(reversed(items), 16))
-        return len(value), hash(tuple(map(partial(_summary, is_saved), some)))
+        return len(value), hash(tuple(map(partial(_summary, is_saved), _some_items(value))))
     if isinstance(value, set | frozenset):
         return len(value), hash(frozenset(value))
     return repr(value) if type(value) in SCALARS or isinstance(value, np.generic) else id(value)
+
+
+def _some_items(collection: Collection[Any]) -> list[Any]:
+    """Return a copy of a collection's items, or of those at both ends if reading all would take long."""
+    items: Any = collection.values() if isinstance(collection, dict) else collection
+    # `chain` puts off the iteration until the list is filled, so that no thread can change the collection in between.
+    first = [*islice(chain(items), 16)]
+    is_flat = len(items) <= MANY * MANY and all(type(item) in (int, float) for item in first[:3])
+    if is_flat or len(items) <= MANY:
+        return [*items]
+    return [*first, *islice(chain.from_iterable(map(reversed, [items])), 16)]

@@ -392,7 +392,7 @@ def _has_custom_items(value: Any) -> bool:
 
 def _is_small_dictionary(value: Any) -> bool:
     """Return whether `value` is a dictionary with at most `MANY` keys, all of them scalars."""
-    return isinstance(value, dict) and len(value) <= MANY and all(type(key) in SCALARS for key in value)
+    return isinstance(value, dict) and len(value) <= MANY and all(type(key) in SCALARS for key in [*value])
 
 
 def _is_short_object_list(value: Any) -> bool:

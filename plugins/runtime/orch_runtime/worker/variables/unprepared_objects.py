@@ -45,7 +45,7 @@ def unprepared(scopes: Mapping[str, Any], prepared: Prepared) -> list[Any]:
 
 
 def _values_in(holder: Any) -> list[Any]:
-    return [value for _, value in holder.items()] if hasattr(holder, "items") else [*holder]
+    return [value for _, value in [*holder.items()]] if hasattr(holder, "items") else [*holder]
 
 
 def _ids(optimizer: Optimizer) -> set[int]:
