@@ -55,10 +55,10 @@ EPOCH_ROWS = [str(epoch) for epoch in range(EPOCHS)]
 STEP_ROWS = [str(step) for step in range(EPOCHS * STEPS)]
 
 
-def start(folder, *options, **parts):
+def start(folder, *options, text=SCRIPT, **parts):
     script = folder / "train.py"
     script.write_text(
-        SCRIPT.format(**{name: textwrap.indent(parts.get(name, ""), width * " ") for name, width in INDENTS.items()})
+        text.format(**{name: textwrap.indent(parts.get(name, ""), width * " ") for name, width in INDENTS.items()})
     )
     return LiveJob(folder, script, workers=2, shards=2, options=["--coordinators", "1", *options])
 
@@ -124,6 +124,17 @@ def test_a_resumed_job_inherits_the_doubt_about_a_files_first_entry(tmp_path):
         summary = run_job(tmp_path, *options, after_epoch=UPDATE.format(4)).summary
         assert not summary["bit_exact"]
         assert "code that updates done.pt has run twice" in summary["inexact"]
+
+
+@pytest.mark.cold  # the modules of a warm start would count as the script's, and they call getpid()
+def test_a_table_that_every_worker_reads_and_rewrites_stops_the_job(tmp_path):
+    (tmp_path / "table").write_text("head")
+    script = re.sub("ORCH_WORKER|getpid", "unused", SCRIPT)  # these would suggest that the workers' rows differ
+    update = "text = open('table').read()\nwith open('table', 'r+') as file: file.write(f'{text} {epoch}')"
+    with start(tmp_path, text=script, after_epoch=update) as job:
+        ended = job.finish()
+    assert ended.code == 2, ended.output
+    assert "each would read and rewrite table: write it in a function" in ended.output
 
 
 HIDDEN_LOGGER = """

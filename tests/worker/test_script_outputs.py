@@ -627,6 +627,54 @@ def test_a_second_worker_cannot_append_the_same_rows_in_a_scripts_own_loop(job, 
     assert Path("rows").read_text() == "row\nonce\nmain\n"
 
 
+def rewrite_table(row):
+    Path("table").write_text(Path("table").read_text() + row)
+
+
+def extend_table_in_place(row):
+    with open("table", "r+") as file:
+        file.write(row if file.read() else "")
+
+
+def replace_table(row):
+    Path("new").write_text(Path("table").read_text() + row)
+    os.replace("new", "table")
+
+
+@pytest.mark.parametrize(
+    ("update", "is_adapted", "remedy"),
+    [
+        (rewrite_table, False, "run.once"),
+        (extend_table_in_place, False, "run.once"),
+        (replace_table, False, "run.once"),
+        (replace_table, True, "is_main_process"),
+    ],
+)
+def test_a_second_worker_cannot_read_and_rewrite_the_same_table(job, monkeypatch, update, is_adapted, remedy):
+    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+    Path("table").write_text("head\n")
+    with job.worker("w0", is_adapted=is_adapted):
+        job.train()
+        update("row\n")
+    with job.worker("w1", is_adapted=is_adapted):
+        job.train()
+        with pytest.raises(OrchError, match=f"read and rewrite table: .*{remedy}"):
+            update("row\n")
+    assert Path("table").read_text() == "head\nrow\n"
+
+
+def test_all_workers_may_write_a_file_that_does_not_depend_on_its_earlier_content(job, monkeypatch):
+    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+    for slot in ("w0", "w1"):
+        with job.worker(slot, is_adapted=False):
+            job.train()
+            for step in range(3):
+                job.reach(step)
+                Path("latest").write_text("begun")
+                Path("latest").write_text(f"{Path('latest').read_text()} and ended {step}")
+    assert Path("latest").read_text() == "begun and ended 2"
+
+
 def test_files_that_all_workers_save_at_every_step_cause_only_one_warning(job, monkeypatch):
     monkeypatch.setattr(differences, "_group_test", lambda: "train.py:1")
     for step in range(4):

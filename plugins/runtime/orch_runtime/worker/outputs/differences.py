@@ -3,6 +3,7 @@
 For example, several workers may have written to the same file.
 """
 
+import functools
 import linecache
 import os
 import re
@@ -14,9 +15,9 @@ from collections.abc import Collection, Iterable, Iterator
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.own_code import is_installed_file, is_orch_module
-from orch_runtime.worker.outputs.doubled_rows import tells_workers_apart
 from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
+from orch_runtime.worker.user_code.script_code import is_own_module
 
 # the most paths and characters that a message lists
 NAMED = 8
@@ -25,6 +26,7 @@ FEW = 2
 SETUP_MINUTES = 10
 OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
 NUMBER = re.compile(r"\d+")
+IDENTITY = re.compile(r"RANK|ORCH_WORKER|getpid|gethostname")
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 
 
@@ -111,6 +113,14 @@ def of_several_writers(record: OutputRecord) -> Iterator[str]:
             f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have each "
             f"sample several times: use only those of rank 0, or use `orch torchrun`"
         )
+
+
+@functools.cache
+def tells_workers_apart() -> bool:
+    """Return whether the script mentions something by which the rows of its workers may differ."""
+    modules = (module for name, module in sys.modules.copy().items() if is_own_module(name))
+    files = (getattr(module, "__dict__", {}).get("__file__") for module in modules)
+    return any(IDENTITY.search(line) for file in files if isinstance(file, str) for line in linecache.getlines(file))
 
 
 def _may_be_doubled(record: OutputRecord, path: str) -> bool:

@@ -1,43 +1,68 @@
-"""The check for a log to which every worker appends the same rows.
+"""The check for a log or a table to which every worker adds the same rows.
 
 Outside of passes, all workers of a script's own loop have the same values. So a script that does not tell its workers
-apart would write each row once per worker.
+apart would write each row once per worker. It may append the row, or read the file and write it back with that row.
 """
 
-import functools
-import linecache
-import re
-import sys
+import os
+from contextlib import suppress
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import MAIN
-from orch_runtime.local.kept_files import shown
+from orch_runtime.local.kept_files import is_text, shown
+from orch_runtime.worker.outputs.differences import tells_workers_apart
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation
+from orch_runtime.worker.outputs.interrupted_block import READS_KEPT
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use
-from orch_runtime.worker.user_code.script_code import is_own_module
+from orch_runtime.worker.outputs.updated_files import WRITES, is_by_script
 
-DOUBLED = (
-    "every worker runs the whole script, so each would append the same rows to {path}: write it in a function that you "
-    "give to run.once(), or under `if run.is_main:`"
-)
-IDENTITY = re.compile(r"RANK|ORCH_WORKER|getpid|gethostname")
+DOUBLED = "every worker runs the whole script, so each would {action} {path}: {remedy}"
+OWN_REMEDY = "write it in a function that you give to run.once(), or under `if run.is_main:`"
+FRAMEWORK_REMEDY = "write it under the framework's test for the main process, such as `if accelerator.is_main_process:`"
 
 
-def check_append(record: OutputRecord, path: str, *, is_resumed: bool) -> None:
-    """Raise ConfigurationError if another worker appends to `path`, too. This worker must have recorded its append.
+class DoubledRows:
+    """An observer of the files that one worker's script uses outside of passes, after its set-up.
 
-    The records include earlier runs, since when the script may have been repaired. So the main worker of a resumed job
-    leaves the check to the others.
+    The records include earlier runs, since when the script may have been repaired. So the main worker of a job that
+    `is_resumed` leaves the check to the others.
     """
-    if record.is_adapted or (is_resumed and record.slot == MAIN) or tells_workers_apart():
-        return
-    record.refresh()
-    if any(Use.DIRECT | Use.LOG in use for slot, use in record.uses.get(path, {}).items() if slot != record.slot):
-        raise ConfigurationError(DOUBLED.format(path=shown(path)))
 
+    def __init__(self, record: OutputRecord, *, is_resumed: bool) -> None:
+        self._record = record
+        self._checks = not (is_resumed and record.slot == MAIN)
+        self._was_read: dict[str, bool] = {}  # whether the first use since the last batch was a read, by path
 
-@functools.cache
-def tells_workers_apart() -> bool:
-    """Return whether the script mentions something by which the rows of its workers may differ."""
-    modules = (module for name, module in sys.modules.copy().items() if is_own_module(name))
-    files = (getattr(module, "__dict__", {}).get("__file__") for module in modules)
-    return any(IDENTITY.search(line) for file in files if isinstance(file, str) for line in linecache.getlines(file))
+    def begin_batch(self) -> None:
+        self._was_read.clear()
+
+    def observe(self, event: FileEvent) -> None:
+        """Raise ConfigurationError if another worker adds rows to the same file. The record must have `event`."""
+        if event.is_descriptor:
+            return
+        # The adapters leave appends and updates to the main worker, but cannot know that a new file will replace one.
+        is_exposed = not self._record.is_adapted or event.operation is Operation.RENAME
+        if event.operation is Operation.READ and len(self._was_read) < READS_KEPT:
+            self._was_read.setdefault(event.path, True)
+        elif event.operation is Operation.APPEND and is_exposed:
+            self._check(event.path, Use.DIRECT | Use.LOG, "append the same rows to")
+        elif event.operation in WRITES and is_exposed and self._is_update(event):
+            self._record.add(event.path, Use.UPDATED)
+            self._check(event.path, Use.UPDATED, "read and rewrite")
+
+    def _is_update(self, event: FileEvent) -> bool:
+        """Return whether the script writes a text file that it has just read. A binary one is more likely a model."""
+        was_read = self._was_read.setdefault(event.given, False) or event.operation is Operation.WRITE  # as with "r+"
+        with suppress(OSError):
+            is_file = was_read and not event.link_target and os.path.isfile(event.path)
+            return is_file and os.path.getsize(event.path) > 0 and is_text(event.path) and is_by_script()
+        return False
+
+    def _check(self, path: str, use: Use, action: str) -> None:
+        record = self._record
+        if not self._checks or tells_workers_apart():
+            return
+        record.refresh()
+        if any(use in theirs for slot, theirs in record.uses.get(path, {}).items() if slot != record.slot):
+            remedy = FRAMEWORK_REMEDY if record.is_adapted else OWN_REMEDY
+            raise ConfigurationError(DOUBLED.format(action=action, path=shown(path), remedy=remedy))

@@ -17,8 +17,9 @@ from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.local.subprocess_backups import SubprocessBackups
 from orch_runtime.local.unfinished_save import UnfinishedSave
-from orch_runtime.worker.outputs import contested_paths, differences, doubled_rows, old_stops
+from orch_runtime.worker.outputs import contested_paths, differences, old_stops
 from orch_runtime.worker.outputs.differences import listed
+from orch_runtime.worker.outputs.doubled_rows import DoubledRows
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, FailAtEnd, InterruptedBlock
@@ -145,6 +146,7 @@ class ScriptOutputs:
         self._logs = LogMarks(folder, record.root, self._writers)
         self._updates = UpdatedFiles(folder, record.root, run, self._fail_at_end, first_run=record.began_at)
         self._links = SetupLinks(record, self._warn)
+        self._doubled = DoubledRows(record, is_resumed=bool(spec.resume))
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
             record.add_pause("/", self._setup.began_at)
@@ -296,6 +298,7 @@ class ScriptOutputs:
                     self._training.close_logs()
         self._logs.point = point
         self._training.is_announced = is_announced
+        self._doubled.begin_batch()
         self._last_event = None
 
     def arrive(self, point: Point) -> None:
@@ -565,9 +568,8 @@ class ScriptOutputs:
                 self._once.note_append(path)
             self._subprocesses.observe(event)
             self._training.observe(event, is_script=is_script)
-            is_row = is_script and event.operation is Operation.APPEND and not event.is_descriptor
-            if is_row and Use.DIRECT in self._training.manner and not self._position.is_in_pass():
-                doubled_rows.check_append(self._record, path, is_resumed=bool(self._setting.spec.resume))
+            if is_script and Use.DIRECT in self._training.manner and not self._position.is_in_pass():
+                self._doubled.observe(event)
         if is_script:
             self._last_event = event
         if event.operation in OPENS and is_script and not event.is_descriptor:

@@ -20,7 +20,7 @@ from typing import IO, Any
 
 from orch_core.contracts.ids import MAIN
 from orch_runtime.patch_registry import Patch
-from orch_runtime.worker.outputs.doubled_rows import tells_workers_apart
+from orch_runtime.worker.outputs.differences import tells_workers_apart
 from orch_runtime.worker.outputs.file_events import is_observed, unobserved
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import OutputRecord, Use

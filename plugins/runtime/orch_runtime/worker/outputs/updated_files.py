@@ -107,7 +107,7 @@ class UpdatedFiles:
             return False
         if path in self._open:
             return self._open[path] in self._kept or path in self._created
-        if not _is_by_script():
+        if not is_by_script():
             return False
         try:
             return self._record_write(event, point, was_read=was_read)
@@ -268,7 +268,7 @@ def _put_back(path: str, content: bytes | None) -> None:
     part.replace(path)
 
 
-def _is_by_script() -> bool:
+def is_by_script() -> bool:
     """Return whether the script's own code makes the present call. A library's files must fit its state in memory."""
     for frame, _ in traceback.walk_stack(None):
         module = frame.f_globals.get("__name__", "")
