@@ -1,10 +1,11 @@
 """Benchmark of this installation of orch against another one, such as that of the last release.
 
-    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,workloads,examples}] [--seconds 25]
-                                      [--widths 1024 16384]
+    python benchmarks/before_after.py OTHER/bin/orch [--only {steps,workloads,examples}] [--launches 6]
+                                      [--seconds 5] [--widths 1024 16384]
 
 `steps`: two workers run the README's loop, once without reading the loss and once with a running total. The two
-installations take turns, and each figure is the median of this one's step time divided by the other's.
+installations take turns, and a launch gives the median of this one's step time divided by the other's. Even two jobs
+of one installation differ by several percent as long as they run, so each figure is the median of several launches.
 
 `workloads`: the same for the models of `throughput.py`, with an ordinary and an explicit loop.
 
@@ -69,17 +70,27 @@ def waiting(orch: Path, script: Sequence[object]) -> Iterator[Gate]:
             raise RuntimeError(f"{orch} has failed:\n{(folder / 'output').read_text()[-4000:]}")
 
 
-def compare_steps(other: Path, script: Sequence[object], seconds: float) -> dict[str, Any]:
+def launch(other: Path, script: Sequence[object], seconds: float, *, ours_first: bool) -> dict[str, float]:
+    """Start `script` with both installations, and let the two jobs take turns for `seconds`."""
     turns: list[list[Turn]] = []
-    with waiting(other, script) as before, waiting(OURS, script) as after:
+    with ExitStack() as stack:
+        order = (OURS, other) if ours_first else (other, OURS)
+        gates = [stack.enter_context(waiting(orch, script)) for orch in order]
         until = time.monotonic() + seconds
         while len(turns) < FEWEST_PAIRS or time.monotonic() < until:
-            turns.append([gate.let_run(TURN_S, (before, after)) for gate in (before, after)])
+            pair = [gate.let_run(TURN_S, gates) for gate in gates]
+            turns.append(pair[::-1] if ours_first else pair)
     return {
-        "step_ms": round(1000 * statistics.median(ours.step_s for _, ours in turns), 2),
-        "step": round(statistics.median(ours.step_s / theirs.step_s for theirs, ours in turns), 3),
-        "peak_memory": round(turns[-1][1].peak_kib / turns[-1][0].peak_kib, 3),
+        "step_ms": 1000 * statistics.median(ours.step_s for _, ours in turns),
+        "step": statistics.median(ours.step_s / theirs.step_s for theirs, ours in turns),
+        "peak_memory": turns[-1][1].peak_kib / turns[-1][0].peak_kib,
     }
+
+
+def compare_steps(other: Path, script: Sequence[object], seconds: float, launches: int) -> dict[str, Any]:
+    results = [launch(other, script, seconds, ours_first=bool(number % 2)) for number in range(launches)]
+    medians = {name: round(statistics.median(result[name] for result in results), 3) for name in results[0]}
+    return medians | {"launches": sorted(round(result["step"], 3) for result in results)}
 
 
 def summary_of(orch: Path, example: str) -> dict[str, Any]:
@@ -101,15 +112,17 @@ def compare_example(other: Path, example: str) -> dict[str, Any]:
     return {"example": example, "first_step_s": after, "later_s": round(after - before, 2), "same": len(hashes) == 1}
 
 
-def measure(other: Path, only: Sequence[str], widths: Sequence[int], seconds: float) -> Iterator[dict[str, Any]]:
+def measure(
+    other: Path, only: Sequence[str], widths: Sequence[int], seconds: float, launches: int
+) -> Iterator[dict[str, Any]]:
     if "steps" in only:
         for width, habit in product(widths, ("silent", "total")):
             script = HERE / "workloads" / "readme_loop.py", habit, width
-            yield {"habit": habit, "width": width} | compare_steps(other, script, seconds)
+            yield {"habit": habit, "width": width} | compare_steps(other, script, seconds, launches)
     if "workloads" in only:
         for workload, loop in product(WORKLOADS, ("orch-loader", "orch")):
             script_of_workload = SCRIPT, loop, workload, BATCH, TURN_S
-            yield {"workload": workload, "loop": loop} | compare_steps(other, script_of_workload, seconds)
+            yield {"workload": workload, "loop": loop} | compare_steps(other, script_of_workload, seconds, launches)
     if "examples" in only:
         yield from (compare_example(other, example) for example in EXAMPLES)
 
@@ -118,10 +131,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("other", type=Path, help="the `orch` command of the other installation")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
-    parser.add_argument("--seconds", type=float, default=25, help="for each row of step times")
+    parser.add_argument("--launches", type=int, default=6, help="for each row of step times")
+    parser.add_argument("--seconds", type=float, default=5, help="for each launch")
     parser.add_argument("--widths", type=int, nargs="+", default=[1024, 16384], help="1024 is the README's")
     options = parser.parse_args()
-    for row in measure(options.other.absolute(), options.only, options.widths, options.seconds):
+    for row in measure(options.other.absolute(), options.only, options.widths, options.seconds, options.launches):
         print(json.dumps(row), flush=True)
 
 
