@@ -663,6 +663,17 @@ def test_a_second_worker_cannot_read_and_rewrite_the_same_table(job, monkeypatch
     assert Path("table").read_text() == "head\nrow\n"
 
 
+def test_a_worker_cannot_read_and_rewrite_a_table_that_another_has_just_created(job, monkeypatch):
+    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+    with job.worker("w1", is_adapted=False):
+        job.train()
+        Path("table").write_text("row\n")
+    with job.worker("w0", is_adapted=False):
+        job.train()
+        with pytest.raises(OrchError, match="read and rewrite table"):
+            rewrite_table("row\n")
+
+
 def test_all_workers_may_write_a_file_that_does_not_depend_on_its_earlier_content(job, monkeypatch):
     monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
     for slot in ("w0", "w1"):

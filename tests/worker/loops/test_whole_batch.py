@@ -467,6 +467,29 @@ def test_an_evaluation_adds_to_each_workers_own_total(monkeypatch, batch_size):
     assert [worker.history for worker in job.workers.values()] == [[12, 12, 12], [12, 24, 36]]
 
 
+MOST = "lasting['most'] = max(lasting['most'], len(x))"  # after the first time, only a reset lets it change again
+
+
+@pytest.mark.parametrize(
+    ("body", "name", "reset", "expected"),
+    [
+        ("lasting['n'] += len(x)", "n", "lasting.clear()", [12, 24, 36, 48]),
+        (f"lasting['n'] += len(x); {MOST}", "n", "lasting['n'] = lasting['most'] = 0", [12, 24, 36, 48]),
+        (MOST, "most", "lasting['most'] = 0", [12, 12, 12, 12]),
+    ],
+)
+@pytest.mark.parametrize("resets", ["run.is_main", "not run.is_main"])
+def test_one_worker_may_reset_the_totals_of_a_single_evaluated_batch(monkeypatch, body, name, reset, expected, resets):
+    monkeypatch.setitem(LOOPS, "evaluation", LOOPS["evaluation"].replace("data, 3", "data, 12"))
+    train = script(
+        "evaluation", body, f"lasting[{name!r}]", "lasting = Counter()", then=f"if {resets}: {reset}", epochs=4
+    )
+    job = Job(["w0.1", "w1.1"], script=lambda run, _: train(run))
+    job.finish()
+    histories = sorted(worker.history for worker in job.workers.values())
+    assert histories == [[12, 12, 12, 12], expected], histories
+
+
 def test_the_trial_of_a_batch_that_a_break_has_left_does_not_count_for_the_next_loop(alone):
     run, net = alone(shards=2), initial(nn.Linear(WIDTH, WIDTH))
     run.prepare(net)

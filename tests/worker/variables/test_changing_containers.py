@@ -1,7 +1,7 @@
 """Tests that orch can read a container of the script's while one of the script's threads changes it."""
 
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from itertools import count
 from types import SimpleNamespace
 
@@ -16,6 +16,7 @@ PERIOD = 11  # additions, after which the thread removes them all
 CONTAINERS = {  # how to create one, to add a numbered item, and to remove it
     "dictionary": (dict, lambda box, n: box.update({n: [n]}), lambda box, n: box.pop(n)),
     "dictionary of pairs": (dict, lambda box, n: box.update({(0, n): [n]}), lambda box, n: box.pop((0, n))),
+    "ordered pairs": (OrderedDict, lambda box, n: box.update({(0, n): [n]}), lambda box, n: box.pop((0, n))),
     "deque": (deque, lambda box, n: box.append([n]), lambda box, n: box.pop()),
     "set": (set, set.add, set.remove),
     "object": (SimpleNamespace, lambda box, n: setattr(box, f"at{n}", n), lambda box, n: delattr(box, f"at{n}")),
@@ -61,5 +62,6 @@ def test_a_change_is_found_and_sent_while_a_thread_fills_a_container(kind, lengt
     assert interrupted(lambda: fingerprint_of(start.table.entries["script", "readings"]), change)
 
     packer = Packer()
-    packed = interrupted(lambda: packer.pack(getattr(readings, "__dict__", readings), "readings"), change)
+    sent = vars(readings) if kind == "object" else readings
+    packed = interrupted(lambda: packer.pack(sent, "readings"), change)
     assert length <= len(unpack(packed, packer.tensors)) <= length + PERIOD

@@ -2,6 +2,9 @@
 
 Each shard's batches begin with the same variables, and their changes are combined as if they had run in order. How they
 combine is learned by comparing: while a value has no rule, every worker repeats the evaluation undivided.
+
+Workers may learn different things, because a script may reset a total on one of them only. Each may repeat an
+evaluation alone, but all must stop dividing it together. So a worker that finds no rule says so in its next message.
 """
 
 import functools
@@ -38,7 +41,6 @@ class EvaluationValues:
         self.site = site
         self._observed = NOTHING
         self._parts: list[Outcome] = []
-        self._starts_apart = False  # this worker has had no batch, and began with other values than those that had
 
     @property
     def can_divide(self) -> bool:
@@ -61,7 +63,9 @@ class EvaluationValues:
         results = {**observed.outcome.results, **unsent}
         outcome = replace(observed.outcome, results=results) if results or observed.outcome.changes else None
         message = ShardMessage(self._whole_batch.parts_of(outcome, 1), dtypes_of(observed.places))
-        message.starts = starts_of(observed.outcome.changes, self.site.variables.start)
+        paths = {*observed.outcome.changes, *self.site.variables.objects.changing}  # a maximum may change elsewhere
+        message.starts = starts_of(paths, self.site.variables.start)
+        message.is_due = self._findings[self.site.name].lacks_rule
         self._whole_batch.send(shard, message)
 
     def _observe(self, limit_bytes: int) -> Observation:
@@ -71,33 +75,40 @@ class EvaluationValues:
     def merge(self) -> bool:
         """Give the script the merged values, or return False if :meth:`learn` must see an undivided evaluation."""
         messages = self._whole_batch.received().values()
-        self._parts = parts = [part for message in messages for part in message.parts]
-        if not parts:
+        self._parts = [part for message in messages for part in message.parts]
+        if any(message.is_due for message in messages):
+            self._findings[self.site.name] = replace(self._findings[self.site.name], is_undivided=True)
+        elif not (self._parts or any(message.starts for message in messages)):
             return True
         self._findings.has_merged = True
-        if differing_starts(message.starts for message in messages):
-            return False
         objects = self.site.variables.objects
-        paths = {path for part in parts for path in part.changes}
-        objects.changing.update(paths)
+        objects.changing.update(path for part in self._parts for path in part.changes)
         start = Snapshot(objects)
-        starts = [*(message.starts for message in messages), starts_of(paths, start)]
-        self._starts_apart = bool(differing_starts(starts))
-        evidence = self._findings[self.site.name]
-        if self._starts_apart or any(unsent_names(part) or not _names(part) <= {*evidence.verified} for part in parts):
-            return False
-        rules = outcomes.with_declared(evidence.sequence_rules, outcomes.declared_rules(start.table)[1])
-        merge = functools.partial(value_merger.merged, rules=rules, otherwise=_no_rule, needs_agreement=True)
-        try:
-            sequence = outcomes.in_sequence(parts, start, merge)
-        except _NoRule:
-            return False
+        own_starts = starts_of(objects.changing, start)  # this worker may have had no batch
+        is_apart = differing_starts([own_starts, *(message.starts for message in messages)])
+        sequence = None if is_apart else self._in_sequence(start)
+        if not all(self._whole_batch.trials.mesh.ranks.gather("the end of an evaluation", sequence is not None)):
+            return False  # the processes of a sharded model can only repeat it together
+        assert sequence is not None
         for part in sequence:
             object_changes.apply(start.table, part.changes)
-        results = {name: value for part in parts for name, value in part.results.items()}
+        results = {name: value for part in self._parts for name, value in part.results.items()}
         dtypes = {name: dtype for message in messages for name, dtype in message.dtypes.items()}
         self.site.assign(results, dtypes, self._observed.places, self._whole_batch.device())
         return True
+
+    def _in_sequence(self, start: Snapshot) -> Sequence[Outcome] | None:
+        """Return the shards' changes as if they had run in order from `start`, or None if a rule is missing."""
+        evidence = self._findings[self.site.name]
+        is_verified = all(not unsent_names(part) and _names(part) <= {*evidence.verified} for part in self._parts)
+        if evidence.lacks_rule or evidence.is_undivided or not is_verified:
+            return None
+        rules = outcomes.with_declared(evidence.sequence_rules, outcomes.declared_rules(start.table)[1])
+        merge = functools.partial(value_merger.merged, rules=rules, otherwise=_no_rule, needs_agreement=True)
+        try:
+            return outcomes.in_sequence(self._parts, start, merge)
+        except _NoRule:
+            return None
 
     def learn(self) -> None:
         """Compare the values of the undivided evaluation that has just ended with those of the shards."""
@@ -108,14 +119,14 @@ class EvaluationValues:
         rules = dict(known.sequence_rules)
         names = _names(whole).union(*map(_names, self._parts))
         fits = _names(whole) <= set[str]().union(*map(_names, self._parts)) and not any(map(unsent_names, self._parts))
-        is_comparable = fits and not self._starts_apart  # a verdict of its own would part this worker from the others
-        for parts, value, candidates in _comparisons(self._parts, whole, variables.start) if is_comparable else ():
+        for parts, value, candidates in _comparisons(self._parts, whole, variables.start) if fits else ():
             for name, fitting in merge_rules.matching(parts, value, candidates, EXACT, {}):
                 if len(parts.values) > 1:
                     fitting = rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
                 fits = fits and bool(fitting)
         verified = sorted({*known.verified, *names})
-        self._findings[self.site.name] = replace(known, sequence_rules=rules, verified=verified, is_undivided=not fits)
+        lacks_rule = known.lacks_rule or not fits
+        self._findings[self.site.name] = replace(known, sequence_rules=rules, verified=verified, lacks_rule=lacks_rule)
 
 
 def _comparisons(

@@ -34,7 +34,7 @@ class ShardMessage(msgspec.Struct):
         has_trial: Whether this shard has had a trial of its own.
         rules: The rules that this trial has found.
         graph: The checksum of the loss's graph, if it is new.
-        is_due: Whether the next step should have a trial.
+        is_due: Whether the next step should have a trial, or the next evaluation should be undivided.
     """
 
     parts: list[Outcome] = []

@@ -153,8 +153,14 @@ def starts_of(paths: Iterable[Path], start: Snapshot) -> dict[str, float]:
     """Return the sum of each number, tensor or array at `paths` in the snapshot `start`, by its name.
 
     Merging takes all shards to have begun with the same values, but a script may reset a total on one worker only.
+    It may do that by clearing a dictionary, so a missing item counts as 0.
     """
-    return {shown(path): total for path in paths if (total := _sum_of(start.before(path))) is not None}
+    totals = {path: _sum_of(start.before(path)) if _was_there(path, start) else 0.0 for path in paths}
+    return {shown(path): total for path, total in totals.items() if total is not None}
+
+
+def _was_there(path: Path, start: Snapshot) -> bool:
+    return not isinstance(path[-1], tuple) or path in start.table.entries
 
 
 def differing_starts(starts: Iterable[Mapping[str, float]]) -> set[str]:

@@ -45,10 +45,11 @@ class DoubledRows:
         if event.operation is Operation.READ and len(self._was_read) < READS_KEPT:
             self._was_read.setdefault(event.path, True)
         elif event.operation is Operation.APPEND and is_exposed:
-            self._check(event.path, Use.DIRECT | Use.LOG, "append the same rows to")
+            self._check(event.path, "append the same rows to", Use.DIRECT | Use.LOG)
         elif event.operation in WRITES and is_exposed and self._is_update(event):
             self._record.add(event.path, Use.UPDATED)
-            self._check(event.path, Use.UPDATED, "read and rewrite")
+            # The first worker to get there may have found no file to read.
+            self._check(event.path, "read and rewrite", Use.UPDATED, Use.DIRECT | Use.CREATED)
 
     def _is_update(self, event: FileEvent) -> bool:
         """Return whether the script writes a text file that it has just read. A binary one is more likely a model."""
@@ -58,11 +59,13 @@ class DoubledRows:
             return is_file and os.path.getsize(event.path) > 0 and is_text(event.path) and is_by_script()
         return False
 
-    def _check(self, path: str, use: Use, action: str) -> None:
+    def _check(self, path: str, action: str, *uses: Use) -> None:
+        """Raise ConfigurationError if another worker has used `path` in one of the ways in `uses`."""
         record = self._record
         if not self._checks or tells_workers_apart():
             return
         record.refresh()
-        if any(use in theirs for slot, theirs in record.uses.get(path, {}).items() if slot != record.slot):
+        others = [theirs for slot, theirs in record.uses.get(path, {}).items() if slot != record.slot]
+        if any(use in theirs for use in uses for theirs in others):
             remedy = FRAMEWORK_REMEDY if record.is_adapted else OWN_REMEDY
             raise ConfigurationError(DOUBLED.format(action=action, path=shown(path), remedy=remedy))

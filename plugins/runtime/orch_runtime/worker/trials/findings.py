@@ -26,6 +26,7 @@ class LoopEvidence(Evidence):
         is_weighed: Whether the loop calls ``run.weigh``.
         is_per_shard: Whether the loss is taken to be that of a shard: the script says so, or fails on more.
         verified: For an evaluation, the values whose merging has been compared with an undivided one.
+        lacks_rule: Whether this worker has found a value that it cannot merge. Other workers may not have.
         is_undivided: Whether every worker must run the whole evaluation, because some value cannot be merged.
         run: The run of the job, and the version of its code, that has made the latest trial.
     """
@@ -37,6 +38,7 @@ class LoopEvidence(Evidence):
     is_weighed: bool = False
     is_per_shard: bool = False
     verified: list[str] = field(default_factory=list)
+    lacks_rule: bool = False
     is_undivided: bool = False
     run: str = ""
 

@@ -4,7 +4,7 @@ import copy
 import math
 import operator
 import zlib
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any
@@ -131,7 +131,8 @@ class Saved:
         if not all(item.is_intact for item in self._nested):
             return None
         if old is None:
-            return [*islice(now, self._mark, None)] if now is self.value and len(now) > self._mark else None
+            has_grown = now is self.value and len(now) > self._mark
+            return (now if isinstance(now, list) else _items(now))[self._mark :] if has_grown else None
         is_full = isinstance(now, deque) and len(now) == now.maxlen
         items = _items(now)
         for dropped in range(len(old) if is_full else 1):
@@ -348,6 +349,8 @@ def detached(value: Any) -> Any:
         return type(value)(map(detached, value))
     if type(value) is dict:
         return {key: detached(item) for key, item in [*value.items()]}
+    if type(value) is OrderedDict:  # its own copy is a loop, which fails if another thread changes it
+        return OrderedDict([*value.items()])
     return copy.copy(value) if isinstance(value, dict | set | deque) else value
 
 
