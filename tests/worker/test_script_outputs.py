@@ -200,6 +200,18 @@ def test_a_log_file_that_a_restarted_script_reopens_for_writing_keeps_its_earlie
     assert (read("log"), job.warnings) == ("header\n1\n2\n", [])
 
 
+def test_a_reopened_log_is_continued_at_its_end_if_another_worker_has_put_it_back(job):
+    for row in ("1\n", "2\n"):
+        with job.worker() as outputs, open("log", "w", buffering=1) as log:
+            log.write("header\n")
+            with unobserved():
+                KeptFiles(outputs._folder).put_back([os.path.realpath("log")])
+            job.train()
+            log.write(row)
+            job.train()
+    assert read("log") == "header\n1\n2\n"
+
+
 def test_a_restarted_script_can_overwrite_an_open_output_file_by_seeking_to_its_start(job):
     for text in ("[1]", "[2]"):
         with job.worker(), open("status.json", "w") as file:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from orch_core.contracts.errors import OrchError
 from orch_runtime.local.kept_files import Clash, KeptFiles, shown
 from orch_runtime.worker.outputs.open_writers import OpenWriters
-from orch_runtime.worker.outputs.output_record import OutputRecord, folders_above
+from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
 
 class FileKeeper:
@@ -53,7 +53,8 @@ class FileKeeper:
         if not self._paths:
             return []
         paths, self._paths = self._paths, set()
-        with self._writers.rewritten(paths) as in_use:
+        logs = {path for path in paths if Use.LOG in self._record.use_of(path)}
+        with self._writers.rewritten(paths, logs) as in_use:
             restored = self._files.put_back(paths, in_use)
         for difference in filter(None, (file.difference for file in restored)):
             self._warn(difference)

@@ -137,11 +137,12 @@ class OpenWriters:
         return [file for file, file_path in self._files.items() if file_path == path]
 
     @contextmanager
-    def rewritten(self, paths: Collection[str]) -> Iterator[set[str]]:
+    def rewritten(self, paths: Collection[str], logs: Collection[str] = ()) -> Iterator[set[str]]:
         """Let the caller rewrite the files at `paths` in a `with` block, even if the script has them open.
 
         Yields the set of those paths that are open. After the block, the script's file descriptors are moved to the
-        ends of the rewritten files, so that it can continue to write.
+        ends of the rewritten files, so that it can continue to write. Those of `logs` move even if the block has
+        changed nothing, because another worker may have rewritten them just before.
         """
         self.find()
         self.flush()
@@ -149,15 +150,15 @@ class OpenWriters:
         yield {path for path, _ in before.values()}
         for number, (path, status) in before.items():
             with suppress(FileNotFoundError):  # another worker's set-up has deleted it, and will put it back
-                self._continue_at_end(number, path, status)
+                self._continue_at_end(number, path, status, is_log=path in logs)
         self.flush()
 
-    def _continue_at_end(self, descriptor: int, path: str, before: os.stat_result) -> None:
+    def _continue_at_end(self, descriptor: int, path: str, before: os.stat_result, *, is_log: bool) -> None:
         if not os.path.samestat(before, now := os.stat(path)):
             replacement = os.open(path, fcntl.fcntl(descriptor, fcntl.F_GETFL))
             os.dup2(replacement, descriptor, inheritable=os.get_inheritable(descriptor))
             os.close(replacement)
-        elif now.st_size == before.st_size:
+        elif now.st_size == before.st_size and not is_log:
             return
         os.lseek(descriptor, 0, os.SEEK_END)
         for file in self._objects_of(path):
