@@ -212,6 +212,20 @@ def test_a_reopened_log_is_continued_at_its_end_if_another_worker_has_put_it_bac
     assert read("log") == "header\n1\n2\n"
 
 
+@pytest.mark.parametrize(("row", "at_risk"), [("1\n", "log"), ("", "")])
+def test_a_shared_log_may_be_incomplete_if_only_another_worker_has_had_rows_for_it(job, row, at_risk):
+    with job.worker(is_killed=True), open("log", "w") as log:
+        log.write("header\n")
+        job.train()
+    with job.worker("w1"), open("log", "w") as log:
+        log.write("header\n")
+        job.train()
+        log.write(row)
+        job.train()
+    with job.worker() as outputs:
+        assert outputs.unannounced_files(has_test=False) == at_risk
+
+
 def test_a_restarted_script_can_overwrite_an_open_output_file_by_seeking_to_its_start(job):
     for text in ("[1]", "[2]"):
         with job.worker(), open("status.json", "w") as file:

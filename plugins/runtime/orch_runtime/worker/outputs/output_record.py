@@ -49,6 +49,7 @@ class Use(IntFlag):
     REOPENED = auto()  # written again after it was CLOSED
     REPEATED = auto()  # a LOG with rows of code that runs again with its step, unlike a report to a framework's logger
     DIVERTED = auto()  # a log of the main worker, in whose place this worker writes a file of its own
+    DIVERTED_ROWS = auto()  # training has written to that file
     UPDATED = auto()  # a text file that the script has read and then written back
 
 

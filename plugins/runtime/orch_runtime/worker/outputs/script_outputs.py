@@ -483,6 +483,7 @@ class ScriptOutputs:
             return ""
         self._record.refresh()
         paths = differences.main_only_files(self._record, Use.UNWATCHED if unwatched else Use.DIRECT)
+        paths += self._record.paths(Use.DIVERTED_ROWS) if unwatched else []
         return differences.at_risk(self._record, paths) if unwatched else listed(paths)
 
     def _end_setup(self) -> None:
@@ -599,6 +600,8 @@ class ScriptOutputs:
             with unobserved():
                 self._save.end()
                 self._subprocesses.keep_written()
+                if self._shared_logs is not None:
+                    self._shared_logs.note_rows()
 
     def _report_writers(self) -> None:
         self._record.refresh()

@@ -42,6 +42,7 @@ class SharedLogs:
         self._writers = writers
         self._is_in_setup = True
         self._diverted: dict[str, list[IO[Any]]] = {}  # the script's file objects, by the real path
+        self._unused: dict[str, int] = {}  # the sizes of the own files that training has not written, by the real path
         self._undecided: list[tuple[logging.FileHandler, str, IO[Any]]] = []  # with the real path and the own file
 
     @contextmanager
@@ -69,6 +70,16 @@ class SharedLogs:
                 if not flags & os.O_RDWR and self._is_mains(path, appends=bool(flags & os.O_APPEND)):
                     self._diverted.setdefault(path, []).extend(self._writers.redirect(path, self._own_path(path)))
                     self._record.add(path, Use.DIVERTED)
+        self._unused = self._sizes()
+
+    def note_rows(self) -> None:
+        """Record the logs that training has begun to write. The main worker may have died before its first row."""
+        if not self._unused:
+            return
+        sizes = self._sizes()
+        for path in [path for path, size in self._unused.items() if sizes[path] > size]:
+            self._record.add(path, Use.DIVERTED_ROWS)
+            del self._unused[path]
 
     @contextmanager
     def passing_on(self) -> Iterator[None]:
