@@ -68,9 +68,10 @@ def from_main[T](value: T) -> T:
     """
     marker = _await_marker()
     if marker is not None and marker.exists():
+        stored = marker.read_bytes()
         if adapter_session().is_main:
-            adapter_session().outputs.note_barrier()
-        if not (stored := marker.read_bytes()):
+            _mark(marker, stored)
+        if not stored:
             return value
         return cast(T, decode(torch.frombuffer(bytearray(with_secrets(stored)), dtype=torch.uint8))["value"])
     if marker is not None and adapter_session().is_main:
@@ -89,9 +90,18 @@ def _mark(marker: Path, content: bytes) -> None:
     try:
         marker.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(marker, content)
+        _since_restart(marker).touch()
     except OSError as error:
         if not is_full(error):
             raise
+
+
+def _since_restart(marker: Path) -> Path:
+    """Return the file that says that the main worker has passed a barrier since all workers have last started.
+
+    When a job returns to a checkpoint, the main worker may rebuild the files for which the others have waited before.
+    """
+    return marker.with_name(f"{marker.name}-{adapter_session().restarts}")
 
 
 def _await_marker() -> Path | None:
@@ -108,7 +118,7 @@ def _await_marker() -> Path | None:
         return marker
     session.outputs.note_barrier()
     session.report_activity("waiting for the main worker")
-    while session.main_prepares and not marker.exists():
+    while session.main_prepares and not _since_restart(marker).exists():
         time.sleep(POLL_S)
     session.report_activity("building the model")
     return marker

@@ -19,6 +19,7 @@ class Session(SimpleNamespace):
 
     outputs = SimpleNamespace(note_barrier=lambda: None)
     waits = 0
+    restarts = 0
     main_prepares = True
 
     def sleep(self, seconds):
@@ -63,6 +64,16 @@ def test_a_worker_waits_at_its_second_call_of_a_barrier_if_rank_0_has_called_it_
 
 def test_before_training_a_worker_waits_at_a_barrier_if_rank_0_has_only_passed_a_different_one(waits):
     assert waits(cache_all, ["train"], ["eval"])
+
+
+@pytest.mark.parametrize("barrier", [cache, main_first.from_main])
+@pytest.mark.parametrize(("restarts", "has_to_wait"), [([0, 1], True), ([1, 1], False)])
+def test_after_a_restart_of_all_workers_rank_0_must_pass_a_barrier_again(waits, barrier, restarts, has_to_wait):
+    def script(number):
+        main_first.adapter_session().restarts = number
+        barrier("train")
+
+    assert [waits(script, *numbers) for numbers in ([0, 0], restarts)] == [False, has_to_wait]
 
 
 def test_a_broadcast_delivers_rank_0s_value_but_workers_keep_their_own_if_it_is_unserializable(waits):

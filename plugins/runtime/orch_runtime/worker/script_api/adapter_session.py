@@ -247,6 +247,11 @@ class AdapterSession:
         return self._batch_loop.in_inner
 
     @property
+    def restarts(self) -> int:
+        """A number that grows whenever new processes replace all workers, because the job returns to a checkpoint."""
+        return self._session.setting.generation
+
+    @property
     def generation(self) -> int:
         """The number of the job's latest rollback after which the repeated steps may give other results, or 0."""
         return self._session.changed_generation
