@@ -6,9 +6,10 @@ from itertools import count
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from orch_runtime.worker.state.packing import Packer, unpack
-from orch_runtime.worker.variables.object_changes import Snapshot
+from orch_runtime.worker.variables.object_changes import Snapshot, detached
 from orch_runtime.worker.variables.script_state import fingerprint_of
 from orch_runtime.worker.variables.script_variables import ScriptObjects
 
@@ -65,3 +66,8 @@ def test_a_change_is_found_and_sent_while_a_thread_fills_a_container(kind, lengt
     sent = vars(readings) if kind == "object" else readings
     packed = interrupted(lambda: packer.pack(sent, "readings"), change)
     assert length <= len(unpack(packed, packer.tensors)) <= length + PERIOD
+
+
+def test_the_copy_of_a_models_state_keeps_the_versions_of_its_layers():
+    state = torch.nn.BatchNorm1d(2).state_dict()
+    assert detached(state)._metadata == state._metadata

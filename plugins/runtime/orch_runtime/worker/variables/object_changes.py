@@ -350,7 +350,9 @@ def detached(value: Any) -> Any:
     if type(value) is dict:
         return {key: detached(item) for key, item in [*value.items()]}
     if type(value) is OrderedDict:  # its own copy is a loop, which fails if another thread changes it
-        return OrderedDict([*value.items()])
+        ordered = OrderedDict([*value.items()])
+        vars(ordered).update(vars(value))  # such as the `_metadata` of a model's state
+        return ordered
     return copy.copy(value) if isinstance(value, dict | set | deque) else value
 
 
@@ -376,8 +378,9 @@ def is_equal(value: Any, other: Any) -> bool:
     if isinstance(value, list | tuple | deque):
         return len(value) == len(other) and all(map(is_equal, _items(value), _items(other)))
     if isinstance(value, dict):
-        value, other = {**value}, {**other}  # another thread may change them
-        return value.keys() == other.keys() and all(is_equal(item, other[key]) for key, item in value.items())
+        items = {**value}  # copies, because another thread may change the dictionaries
+        other_items = {**other}
+        return items.keys() == other_items.keys() and all(is_equal(items[key], other_items[key]) for key in items)
     return isinstance(value, (*SCALARS, *COLLECTIONS, np.generic)) and bool(value == other)
 
 
