@@ -45,6 +45,7 @@ from orch_runtime.worker.variables.later_values import Place
 from orch_runtime.worker.variables.pass_variables import PassVariables
 
 TRIAL_SAMPLES = 32  # the most in the trial of a step
+FIRST_TRIAL_SAMPLES = 8  # the fewest in a loop's first trial, if a shard has that many
 
 PER_SHARD = "write run.epochs(..., loss_per_shard=True) for a loss per shard, as under DistributedDataParallel"
 NO_WEIGHTS = (
@@ -211,8 +212,13 @@ class WholeBatch:
             return inconclusive
         size = self._steps.cursor.size
         share = -(-size // self._parts)
+        few = min(share, TRIAL_SAMPLES)
+        if (
+            not known.attempts
+        ):  # the job's start waits for this trial, so it costs one pass. Two larger ones follow
+            few = min(few, max(share // 2, FIRST_TRIAL_SAMPLES))
         cause = ""
-        for count, halves in ((max(2, min(share, TRIAL_SAMPLES)), False), (min(size, 2 * share), True)):
+        for count, halves in ((max(2, few), False), (min(size, 2 * share), True)):
             chosen = replace(task, chosen=tuple(range(count)))
             try:
                 experiment = self.trials.experiment(site, loader, chosen, self.limit_bytes)

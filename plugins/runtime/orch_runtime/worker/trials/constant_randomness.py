@@ -85,8 +85,10 @@ class ConstantRandomness(TorchDispatchMode):
         if dropout := dropout & values.keys():
             values |= dict.fromkeys(dropout, 0.0)
             return func(*[*values.values()][: len(args)], **{key: values[key] for key in given})
-        result = func(*args, **given)
-        if (constant := _constant(name, values)) is not None:
+        constant = _constant(name, values)
+        is_overwritten = constant is not None and name.endswith("_")  # drawing dropout's masks is slow on a CPU
+        result = args[0] if is_overwritten else func(*args, **given)
+        if constant is not None:
             result.copy_(constant) if isinstance(constant, Tensor) else result.fill_(constant)
         return result
 
