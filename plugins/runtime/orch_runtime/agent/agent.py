@@ -38,21 +38,17 @@ from orch_runtime.agent.report.event_reporter import EventReporter
 from orch_runtime.agent.report.leaderless_report import LeaderlessWatch
 from orch_runtime.agent.report.reporter import EventLog, Reporter, first_failure, stamped
 from orch_runtime.agent.spawn.environment import (
-    COLD_START,
-    environment,
     fork_server_environment,
-    fork_server_program,
     worker_program,
 )
-from orch_runtime.agent.spawn.fork_client import ForkClient
 from orch_runtime.agent.spawn.log_pump import LogPump
-from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.agent.spawn.spawning import Spawning
 from orch_runtime.agent.stack_sender import StackSender
 from orch_runtime.agent.warning_signals import WarningSignals
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.curves.file_format import run_folder
-from orch_runtime.local import known_secrets, network_interfaces, setup_files, slurm_allocation, user_signals
+from orch_runtime.local import network_interfaces, setup_files, slurm_allocation, user_signals
 from orch_runtime.local.attached_dashboards import AttachedDashboards
 from orch_runtime.local.kept_files import KeptFiles, outputs_folder, remove_links
 from orch_runtime.local.priority import raise_priority
@@ -131,8 +127,9 @@ class Agent:
         worker: WorkerProgram = worker_program,
         coordinator: CoordinatorProgram = coordinator_program,
         connect: Connect = LeaderStream,
+        spawning: Spawning | None = None,
     ) -> None:
-        """Set up the agent without starting a process."""
+        """Set up the agent without starting a process. The fork server of a given `spawning` may run already."""
         self._folder = folder
         self._job = job
         self._display = display
@@ -140,38 +137,32 @@ class Agent:
         self._connect = connect
         self._caller = MAIN_AGENT  # its name on the stream to the leader
         self._whereabouts: Whereabouts = job.whereabouts
-        known_secrets.declare(job.spec.secrets)
-        shared = environment(os.environ, job, folder)
-        if part.address:
-            shared |= network_interfaces.worker_variables(job, part.host, part.address)
+        if spawning is None:
+            network = network_interfaces.worker_variables(job, part.host, part.address) if part.address else {}
+            pump = LogPump(display.output, display.announce)
+            spawning = Spawning(folder, job, pump, network, may_fork=part.has_workers and worker is worker_program)
+        self._spawning = spawning
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part.coordinators is None else part.coordinators
-        self._spawner = Spawner(folder.path)
+        self._spawner = spawning.spawner
         self._upkeep = FolderUpkeep(folder.path, self.in_background)
         self._disk_was_full = False
-        self._pump = LogPump(display.output, display.announce, self._upkeep.found_full)
+        self._pump = spawning.pump
+        self._pump.on_full = self._upkeep.found_full
         self._reporter = Reporter(part.host, part.agent, part.offer, os.environ.get(MACHINE, ""))
         check = (job.spec.health_check or os.environ.get(health_check.VARIABLE, "")) if part.has_workers else ""
         self._health_check = health_check.HealthCheck(check, os.environ, self._spawner, self.changed)
         self._reporter.health = self._health_check.result
-        self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
+        self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, spawning.shared, self.changed)
         is_launched = part.has_workers and job.spec.cluster is not None and bool(job.spec.cluster.backend)
         self._code = CodeKeeper(
             folder.path, job, self.changed, self._report_event, self.in_background, watches=not is_launched
         )
-        self._worker_variables = shared | self._code.variables
-        self._fork_server: ForkClient | None = None
+        self._worker_variables = spawning.worker_variables
+        self._fork_server = spawning.fork_server
+        if self._fork_server is not None:
+            self._fork_server.changed = self.changed
         uses_protocol = traits_of(job.spec.mode).uses_protocol
-        # The fork server can start only orch's own worker program.
-        if part.has_workers and uses_protocol and worker is worker_program and COLD_START not in shared:
-            self._fork_server = ForkClient(
-                self._spawner,
-                self._pump,
-                folder.log_of("nursery"),
-                lambda agent, control: fork_server_program(self._code.spec, agent, control),
-                fork_server_environment(self._worker_variables, job.spec),
-                self.changed,
-            )
         self._leader_connection = LeaderConnection(self._reporter, leaders, part.cluster_state)
         self._stack_sender = StackSender(job, part.host or socket.gethostname())
         self._dashboards = AttachedDashboards(job, part.agent or "agent", "agent")
@@ -483,6 +474,7 @@ class Agent:
         before = self._worker_variables.get(setup_files.VARIABLE)
         if not self._code.is_ready:
             return
+        self._spawning.spec = self._code.spec
         self._worker_variables.update(variables)
         if self._fork_server is not None and variables.get(setup_files.VARIABLE) != before:
             # Every update changes that variable. The server has run its imports for another script or other arguments.

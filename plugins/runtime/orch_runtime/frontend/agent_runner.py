@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from orch_runtime.agent.agent import Agent, Outcome, Part
     from orch_runtime.agent.folder import JobFolder
     from orch_runtime.agent.report.display_interface import JobDisplay
+    from orch_runtime.agent.spawn.spawning import Spawning
     from orch_runtime.frontend.output.final_state import Role
 
     Run = Callable[[Coroutine[Any, Any, Outcome | None]], Outcome | None]
@@ -68,14 +69,16 @@ def run_agent(
         run: The function that runs the agent's coroutine, such as `asyncio.run`.
         is_launched: Whether `orch run --on` has started this process, for example over SSH, and collects its output.
     """
-    from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.frontend.output.display import Display
+
+    known = () if part is None or part.cluster_state is None else part.cluster_state.events
+    display = Display(folder.path, since=max((event.at for event in known), default=0.0), is_collected=is_launched)
+    spawning = _head_start(folder, job, display) if part is None and make_agent is None else None
+    from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.frontend.output.final_state import Role
 
     role = Role.LAUNCHED if is_launched else Role.OWNER if part is None else Role.PART
     part = part or WHOLE_JOB
-    known = () if part.cluster_state is None else part.cluster_state.events
-    display = Display(folder.path, since=max((event.at for event in known), default=0.0), is_collected=is_launched)
     display.start()
     final_text = ""
     try:
@@ -86,13 +89,32 @@ def run_agent(
         local_workers = job.spec.workers if part.offer is None else part.offer.workers
         for message in (*startup_notes(folder, job, local_workers), *words):
             display.announce(message)
-        agent = partial(make_agent or Agent, folder, job, display, part)
+        agent = partial(make_agent or partial(Agent, spawning=spawning), folder, job, display, part)
         outcome = supervise(agent, part.agent or "agent", folder, job, summary_path, display, run, role=role)
         assert outcome is not None, "only the submitting host leaves without one"
         final_text = closing_text(folder.path, outcome.summary, display.width, advice=hint(outcome.failure))
     finally:
+        if spawning is not None:  # the agent may never have run
+            spawning.spawner.close()
         display.close(final_text)
     return outcome.exit_code
+
+
+def _head_start(folder: JobFolder, job: JobFile, display: JobDisplay) -> Spawning:
+    """Launch the fork server, whose import of torch decides when the first step comes, before the agent exists."""
+    from orch_runtime.agent.spawn.log_pump import LogPump
+    from orch_runtime.agent.spawn.spawning import Spawning
+
+    _prepare_for_children()
+    spawning = Spawning(folder, job, LogPump(display.output, display.announce), {}, may_fork=True)
+    if spawning.fork_server is not None:
+        spawning.fork_server.launch()
+    return spawning
+
+
+def _prepare_for_children() -> None:
+    raise_file_limit()
+    os.environ.pop(NOTIFY_VARIABLE, None)  # scripts and launchers may record their environment
 
 
 def startup_notes(folder: JobFolder, job: JobFile, here: int) -> Iterator[str]:
@@ -133,8 +155,7 @@ def supervise(
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
-    raise_file_limit()
-    os.environ.pop(NOTIFY_VARIABLE, None)  # scripts and launchers may record their environment
+    _prepare_for_children()
     agent = make_agent()
     with plugins.exporting(exporter, FLUSH_S), contextlib.ExitStack() as stack:
         outcome: Outcome | None = None

@@ -72,9 +72,10 @@ class ForkClient:
         self._log = log
         self._program = program
         self._environment = environment
-        self._changed = changed
+        self.changed = changed
         self._child: Child | None = None
         self._control: socket.socket | None = None
+        self._is_watched = False  # the event loop reports the server's messages and its exit
         self._ready_at: float | None = None
         self._worked_at = 0.0  # when the server was last seen to be importing
         self._forked_at = float("-inf")  # when a fork has last succeeded
@@ -105,7 +106,8 @@ class ForkClient:
         if self._child is None:
             if now < self._due_at:
                 return self._due_at
-            self._start()
+            self.launch()
+        self._watch()
         if self.is_warming(now):
             assert self._child is not None
             if now < self._child.started_at + BUSY_S and proc.wants_cpu(self._child.pid):
@@ -172,7 +174,8 @@ class ForkClient:
         if self._child is not None:
             self._child.kill()
 
-    def _start(self) -> None:
+    def launch(self) -> None:
+        """Start the server's process. This needs no event loop, so it may precede the first :meth:`reconcile`."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         try:
@@ -193,9 +196,16 @@ class ForkClient:
         self._control = ours
         self._ready_at = None
         self._worked_at = child.started_at
-        asyncio.get_running_loop().add_reader(ours, self._receive)
-        child.watch(self._ended)
+        self._is_watched = False
         logger.info("event=nursery-started pid=%d", child.pid)
+
+    def _watch(self) -> None:
+        if self._child is None or self._is_watched:
+            return
+        self._is_watched = True
+        if self._control is not None:
+            asyncio.get_running_loop().add_reader(self._control, self._receive)
+        self._child.watch(self._ended)
 
     def _receive(self) -> None:
         assert self._control is not None
@@ -212,7 +222,7 @@ class ForkClient:
             self._warned = False
             assert self._child is not None
             logger.info("event=nursery-ready after_s=%.2f", self._ready_at - self._child.started_at)
-            self._changed()
+            self.changed()
         else:
             logger.warning("event=nursery-says what=%r", message)
 
@@ -227,7 +237,8 @@ class ForkClient:
             return
         if self._is_outdated:
             self._is_outdated = False
-            self._start()
+            self.launch()
+            self._watch()
             return
         logger.warning("event=nursery-ended exit_code=%s", child.exit_code)
         if steady:
@@ -236,7 +247,7 @@ class ForkClient:
             self._give_up("workers cannot be forked here")
         else:
             self._failed(f"exit code {child.exit_code}")
-        self._changed()
+        self.changed()
 
     def _failed(self, why: str) -> None:
         self._failed_starts += 1

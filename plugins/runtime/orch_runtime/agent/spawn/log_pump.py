@@ -191,7 +191,7 @@ class LogPump:
     def __init__(self, show: Show, warn: Callable[[str], None], on_full: Callable[[], None] | None = None) -> None:
         self._show = show
         self._warn = warn
-        self._on_full = on_full
+        self.on_full = on_full
         self._warned = False
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -330,8 +330,8 @@ class LogPump:
                 self._report(source.worker, error, is_copy=file != source.files[0])
 
     def _report(self, worker: str, error: OSError, *, is_copy: bool) -> None:
-        if self._on_full is not None and is_full(error) and not is_copy:
-            self._on_full()
+        if self.on_full is not None and is_full(error) and not is_copy:
+            self.on_full()
         elif not self._warned:
             self._warned = True
             why = "the disk is full" if error.errno == errno.ENOSPC else (error.strerror or str(error))

@@ -131,7 +131,9 @@ class Spawner:
         self._prepared = [str(n) for n in (os.getpid(), ordinary_policy(), os.getpriority(os.PRIO_PROCESS, 0))]
 
     def start(self) -> None:
-        """Start the guardian, a process that kills the job's processes when the agent exits. Call before `spawn`."""
+        """Start the guardian, a process that kills the job's processes when the agent exits, unless it is running."""
+        if self._guardian is not None and self._guardian.poll() is None:
+            return
         environment = {k: v for k, v in os.environ.items() if k != orphan_guardian.MARKER}
         self._guardian = subprocess.Popen(
             [sys.executable, "-I", "-S", orphan_guardian.__file__, str(self._folder)],
@@ -157,8 +159,7 @@ class Spawner:
 
         `inherited` lists further descriptors to pass on. Raises ConfigurationError if no process can be created.
         """
-        if self._guardian is None or self._guardian.poll() is not None:
-            self.start()
+        self.start()
         command = [sys.executable, "-I", "-S", exec_wrapper.__file__, *self._prepared, *program]
         try:
             popen = subprocess.Popen(
