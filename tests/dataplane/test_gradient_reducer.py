@@ -827,7 +827,7 @@ class TestBuffers:
                 one.contribute(Shard(shard), [torch.ones(2)], [codes + shard + 5, torch.tensor(1)])
         for one, results in zip(engines, finish_all(engines, deal), strict=True):
             present = [torch.ones(4), torch.tensor(0)]
-            assert one.write_buffers(results, present, present.__setitem__) == ("codes", "steps")
+            one.write_buffers(results, present, present.__setitem__)
             assert [tensor.tolist() for tensor in present] == [[5.0] * 4, 1]
 
     @pytest.mark.parametrize(

@@ -379,8 +379,8 @@ class Training:
         if self.run.is_main or not self.session.resumed_at:  # a checkpoint also has what only the main worker needs
             if error := self.state.take_error():
                 self.session.refuse(error)
-            self.state.report_losses(self.session.doubt)
-            self._indirect_state.report_losses(self.session.doubt)
+            self.state.report_losses(self.session.note_loss)
+            self._indirect_state.report_losses(self.session.note_loss)
         self.histories.check(is_end=is_end)
         self.session.outputs.advance()
         self._repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
@@ -645,8 +645,8 @@ class Training:
         test = InfluenceTest(self.session, self.collectives, calls, compute, merge if self.merges_results else None)
         self.session.note_trial()
         self.main_statements.is_in_trial = True
-        test.run(self.ranks, is_possible=is_possible)
-        self.collectives.mark_tested(calls)
+        if test.run(self.ranks, is_possible=is_possible):
+            self.collectives.mark_tested(calls)
         self.main_statements.is_in_trial = False
 
     def apply(self, outcome: Outcome) -> None:

@@ -1,8 +1,11 @@
 """Accelerate's reduce, gather and broadcast functions on orch. See :mod:`orch_adapters.collectives`."""
 
+import math
 import sys
 from collections.abc import Callable
+from functools import partial
 from operator import length_hint
+from types import FrameType
 from typing import Any
 
 import accelerate.accelerator
@@ -22,8 +25,10 @@ from orch_adapters import (
     ranks_of,
     reduced,
 )
-from orch_integration_transformers.process_identity import replace_function
+from orch_integration_transformers.process_identity import is_alone, replace_function
+from orch_integration_transformers.training_loop_detection import is_for_main
 from orch_runtime.api.training import current
+from orch_runtime.api.variables import can_send
 
 PATCH = Patch(
     "accelerate.{utils,accelerator}.{gather,gather_object,reduce}",
@@ -37,6 +42,7 @@ COVERS_ALL = (
     "the mean of a mean, but otherwise wrong by a factor of {ranks}: if the weights depend on it, use `orch torchrun`"
 )
 OWN_VALUE = "{call} leaves each of the {ranks} ranks its own value: if these can differ, use `orch torchrun`"
+NO_SENDER = "the main worker has died before {call}, so the others lack its value: continue with `orch resume`"
 
 
 def adopt() -> None:
@@ -56,12 +62,12 @@ class _Call:
         self._collectives = current_collectives()
         self._ranks = ranks_of(current())
         for frame in calling_frames(sys._getframe()):
-            package = str(frame.f_globals.get("__name__")).partition(".")[0]
+            package = _package_of(frame)
             if package == "accelerate":
                 name = frame.f_code.co_name
             elif not package.startswith("orch_"):
                 break
-        self._place = call_at(name, frame)
+        self.place = call_at(name, frame)
         self.is_in_pass = self._collectives is not None and self._collectives.is_in_pass
         if self._collectives is not None and self.is_in_pass and package not in TRAINERS:
             self._collectives.has_seen_any = True
@@ -73,7 +79,7 @@ class _Call:
         if self._collectives is None:
             return None
         if self.is_in_pass:
-            return self._collectives.in_pass(self._place, argument, self._ranks)
+            return self._collectives.in_pass(self.place, argument, self._ranks)
         return self._collectives.rank_values.of_ranks(argument) if self._session.is_in_step else None
 
     def has_all_samples(self, rows: int) -> bool:
@@ -83,9 +89,21 @@ class _Call:
         loader = GradientState().active_dataloader
         return loader is not None and vars(loader).get("is_evaluated", False)
 
+    def is_on_all_workers(self) -> bool:
+        """Return whether every worker makes this call once, at a point of a hand-written loop where they can wait."""
+        session = self._session
+        if self.is_in_pass or is_alone() or sys.exception() is not None or not session.can_exchange:
+            return False
+        frames = [*calling_frames(sys._getframe())]
+        return not (is_for_main(frames[0]) or any(_package_of(frame) in TRAINERS for frame in frames))
+
     def warn(self, text: str) -> None:
         if self._session.is_main or self.is_in_pass:
-            self._session.warn(text.format(call=self._place, ranks=self._ranks))
+            self._session.warn(text.format(call=self.place, ranks=self._ranks))
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _gather(original: Callable[..., Any], tensor: Any) -> Any:
@@ -126,27 +144,39 @@ def _reduce(original: Callable[..., Any], tensor: Any, reduction: str = "mean", 
 
 
 def _broadcast(tensor: Any, from_process: int = 0) -> Any:
-    """Copy the main worker's values into a tensor, or into nested tensors. This works only before training."""
+    """Copy the main worker's values into a tensor, or into nested tensors."""
+    of_main = _receiver("broadcast", from_process)
 
     def receive(own: Tensor) -> Tensor:
-        if (received := from_main(own)) is not own:
+        if (received := of_main(own)) is not own:
             own.detach().copy_(received)
         return own
 
-    return recursively_apply(receive, tensor) if _can_broadcast("broadcast", from_process) else tensor
+    return recursively_apply(receive, tensor)
 
 
 def _broadcast_object_list(object_list: list[Any], from_process: int = 0) -> list[Any]:
-    """Replace a list's items, such as a run name, with the main worker's. This works only before training."""
-    if _can_broadcast("broadcast_object_list", from_process):
-        object_list[:] = from_main(object_list)
+    """Replace a list's items, such as a run name, with the main worker's."""
+    object_list[:] = _receiver("broadcast_object_list", from_process)(object_list)
     return object_list
 
 
-def _can_broadcast(name: str, from_process: int) -> bool:
-    """Return whether a broadcast is possible now, and warn if the script needs one that is not."""
+def _receiver(name: str, from_process: int) -> Callable[[Any], Any]:
+    """Return a function that gives the main worker's value for this worker's, if the workers can wait for it now."""
     if adapter_session().is_in_setup and not from_process:
-        return True
-    if (call := _Call(name)).needs_ranks:
+        return from_main
+    call = _Call(name)
+    if not from_process and call.is_on_all_workers():
+        return partial(_from_main_in_training, call.place)
+    if call.needs_ranks:
         call.warn(OWN_VALUE)
-    return False
+    return lambda own: own
+
+
+def _from_main_in_training(place: str, own: Any) -> Any:
+    session = adapter_session()
+    offer = [own] if can_send(own, math.inf) else []
+    offers = [sent for sent in current().gather(offer if session.is_main else None) if sent is not None]
+    if not offers and session.has_main_code:  # the value may come from that code
+        session.refuse(NO_SENDER.format(call=place))
+    return offers[0][0] if offers and offers[0] and not session.is_main else own

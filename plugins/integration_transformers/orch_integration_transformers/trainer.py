@@ -208,10 +208,12 @@ class Job:
         in_epoch = self.loader.steps.micro_batches or state.max_steps * accumulation
         state.epoch = self.run.epoch + min((batch.number + 1) * accumulation, in_epoch) / in_epoch
         is_last = args.max_steps < 0 and state.global_step == state.max_steps and args.num_train_epochs % 1 == 0
-        if self.loader.is_stream and is_last and self.run.epoch + batch.is_last < args.num_train_epochs:
-            self.training.warn(
-                "training ends after the steps that len() of the stream has promised, before its last samples, because "
-                "some batches were smaller: see docs/reference/streams.md#the-end-of-an-epoch",
+        is_cut_short = self.loader.is_stream and is_last and self.run.epoch + batch.is_last < args.num_train_epochs
+        if is_cut_short and self.training.session.spec.shards > 1:  # one process may have small batches too
+            self.training.session.decisions.fail_at_end(
+                "training has ended after the steps that len() of the stream has promised, before its last samples, "
+                "because the stream's partitions ended at different times: give them equal lengths, use --shards 1, or "
+                "set max_steps"
             )
 
     def end(self) -> None:

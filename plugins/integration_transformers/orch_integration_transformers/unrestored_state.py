@@ -94,7 +94,7 @@ class UnrestoredState:
         if iterators and self._training.trials.evidence.obstacle.startswith(READS_ITERATOR):
             self._training.session.refuse(RESTARTED_ITERATOR.format(names=listed(iterators)))
         if iterators:
-            self._training.session.doubt(
+            self._training.session.note_loss(
                 f"the iterator {listed(iterators)} begins anew in a new or resumed worker, so what the script computes "
                 f"from it may differ: orch restores only the iterators that the loss reads"
             )

@@ -13,6 +13,7 @@ from orch_testing.live import run_job
 pytestmark = pytest.mark.live
 
 SCRIPT = Path(__file__).parent / "scripts" / "collectives.py"
+BROADCASTS = SCRIPT.with_name("broadcasts.py")
 
 
 def on_orch(folder, form):
@@ -33,6 +34,7 @@ def test_collectives_over_values_from_the_forward_pass_give_the_same_results_as_
         ("always wrong", "the gradient depends on its result"),
         pytest.param("wrong if ranks differ", "the gradient depends on its result", marks=pytest.mark.thorough),
         ("guarded", "skips the code for the other ones of 2 ranks, and the gradient depends on its result"),
+        pytest.param("untestable", "cannot test whether the gradient depends", marks=pytest.mark.thorough),
         pytest.param("logged", "so early_total would differ", marks=pytest.mark.thorough),
     ],
 )
@@ -46,5 +48,19 @@ def test_a_collective_that_would_make_a_result_wrong_is_refused_before_the_first
 def test_a_collective_whose_effect_is_unknown_causes_a_warning_in_the_job_summary(tmp_path):
     ended = on_orch(tmp_path, "doubtful")
     assert ended.code == 0, ended.output
-    phrases = ["is_initialized()", "returns its argument", "gather_object()", "broadcast()"]
+    phrases = ["returns its argument", "gather_object()", "broadcast()"]
     assert [phrase for phrase in phrases if phrase not in str(ended.summary["warnings"])] == [], ended.output
+
+
+def test_a_broadcast_between_steps_gives_all_workers_the_main_workers_value(tmp_path):
+    ended = run_job(tmp_path / "orch", BROADCASTS, workers=2, shards=2, options=["--coordinators", "1"])
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    subprocess.run([sys.executable, BROADCASTS], cwd=tmp_path, check=True, timeout=300)
+    torch.testing.assert_close(torch.load(tmp_path / "orch" / "result.pt"), torch.load(tmp_path / "result.pt"))
+
+
+@pytest.mark.thorough
+def test_the_others_do_not_train_on_without_the_value_that_a_dead_main_worker_was_to_broadcast(tmp_path):
+    ended = run_job(tmp_path, BROADCASTS, "dies", workers=2, shards=2, options=["--coordinators", "1"])
+    assert ended.code, ended.output
+    assert "has died before broadcast() in broadcasts.py" in ended.summary["failure"]["message"]

@@ -12,7 +12,20 @@ from orch_runtime.worker.diagnostics.reproducibility import DIFFERENT
 from orch_runtime.worker.view import state_sender
 from orch_testing.polling import wait_until
 from tests.support.records import Record
-from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, data, door, initial, joins, reference, same, strategy
+from tests.worker.loops.threaded_job import (
+    BATCH,
+    EPOCHS,
+    Job,
+    alone,
+    data,
+    door,
+    initial,
+    is_asked,
+    joins,
+    reference,
+    same,
+    strategy,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +66,22 @@ class TestJoinerCatchingUp:
         done = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=forgetful, door=door).finish()
         assert {one.bit_exact for one in done} == {False}
         assert {one.inexact for one in done} == {DIFFERENT}
-        assert capfd.readouterr().err.count("It lacks something that your script has made before") == 1
+        assert capfd.readouterr().err.count("or lacks state that orch cannot see") == 1
+
+    def test_a_joiner_that_lacks_a_variable_on_which_its_gradient_depends_does_not_join(self, door, tmp_path):
+        def happened(job, where, run):
+            if where != "outer" or run._session.setting.worker != "w0.1":
+                return
+            if run.step == 2:
+                job.follow("w1.1")
+                wait_until(lambda: is_asked(job.workers["w0.1"]))
+            if run.step == 8:
+                wait_until(lambda: job.workers["w1.1"].dead)
+
+        job = Job(["w0.1"], happened=happened, script=scaled_by_generator, door=door, checkpoint=str(tmp_path))
+        [done] = job.finish()
+        assert job.view == ("w0.1",)
+        assert done.weights_sha256 == alone(script=scaled_by_generator)[0].weights_sha256
 
     @pytest.mark.parametrize("at", [(4, "pass"), (4, "outer"), (5, "pass"), (5, "outer"), (8, "pass"), (8, "outer")])
     def test_training_continues_when_the_member_that_serves_a_joiner_dies(self, reference, door, at):
@@ -78,6 +106,22 @@ class TestJoinerCatchingUp:
         job = Job(["w0.1", "w1.1"], happened=joins(late, reluctant=True), door=door)
         same(job.finish(but=late), reference)
         assert f"event=follower-too-slow follower={late}" in caplog.text
+
+
+def scaled_by_generator(run, happened):
+    """Its passes depend on the position of a generator, which a new worker cannot get."""
+    model, scales = initial(nn.Linear(3, 2)), (1 / number for number in range(1, 1000))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    run.prepare(model, optimizer)
+    for _ in run.epochs(EPOCHS):
+        for batch in run.batches(data(), BATCH):
+            scale = next(scales)
+            for x, y in batch:
+                happened("pass", run)
+                F.mse_loss(model(x) * scale, y).backward()
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()
 
 
 def forgetful(run, happened):

@@ -9,6 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from orch_checkpoint_local.store import LocalStore
+from orch_core.contracts.errors import LoopError
+from orch_runtime.checkpoints import manifests
 from orch_runtime.worker.state.capture import Start, capture, install
 from orch_runtime.worker.state.leftover_gradients import CLEARED, MISSED, USED
 from orch_runtime.worker.state.prepared import Prepared
@@ -90,6 +93,21 @@ def test_a_joiner_exits_if_the_script_starts_to_use_previous_step_gradients_that
     [done] = job.finish()
     assert job.workers["w1.1"].dead
     assert done.weights_sha256 == alone(script=script)[0].weights_sha256
+
+
+def test_a_resumed_job_stops_if_its_first_step_uses_gradients_that_the_checkpoint_lacks(tmp_path):
+    def trained_and_resumed(step):
+        folder = tmp_path / str(step)
+        options = {"script": partial(training, starts_to_accumulate), "checkpoint": str(folder), "keep_last": 100}
+        [whole] = Job(["w0.1"], checkpoint_every_steps=step, **options).finish()
+        first = manifests.found(LocalStore(folder / "test"))[0]
+        assert manifests.step_of(first) == step
+        return whole, *Job(["w0.1"], resume=(first,), **options).finish()
+
+    with pytest.raises(LoopError, match="give --resume-from an earlier checkpoint"):
+        trained_and_resumed(5)
+    whole, resumed = trained_and_resumed(4)
+    assert resumed.weights_sha256 == whole.weights_sha256
 
 
 def prepared_with_gradients():

@@ -510,3 +510,49 @@ def test_logged_values_are_those_of_the_whole_batch_or_get_another_name(alone, c
     assert (means["mean"], means["count"], means["largest"]) == (11.5, 6, (11 + 23) / 2)
     assert means.keys() == {"loss", "mean", "count", "largest", "spread (mean of shards)"}
     assert capfd.readouterr().err.count("run.log(spread=...)") == 1
+
+
+class Buffered(nn.Linear):
+    """A model whose forward pass runs the statement `update`, on which its output does not depend."""
+
+    def __init__(self, update):
+        super().__init__(WIDTH, WIDTH)
+        self.register_buffer("kept", torch.zeros(WIDTH))
+        self.update = update
+
+    def forward(self, x):
+        exec(self.update, {"torch": torch, "self": self, "x": x})
+        return super().forward(x)
+
+
+def train_buffered(run, update, **options):
+    net = initial(Buffered(update))
+    run.prepare(net)
+    for _ in run.epochs(3, **options):
+        for x, _, _ in run.loader(TensorDataset(*samples()), BATCH):
+            net(x).square().mean().backward()
+    return net.kept
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        "self.kept.lerp_(x.mean((0, 1)), 0.1)",
+        "self.kept.data[0] += len(x)",
+        "self.kept = torch.cat([self.kept, x[:, 0, 0]])",
+    ],
+)
+def test_a_buffer_that_is_computed_from_the_samples_ends_the_job_before_its_first_step(alone, update):
+    run = alone(shards=2)
+    with pytest.raises(LoopError, match=r"buffer kept .* --shards 1, .*loss_per_shard=True"):
+        train_buffered(run, update)
+    assert run._session.steps.global_step == 0
+    assert train_buffered(alone(shards=2), update, loss_per_shard=True).any()
+
+
+@pytest.mark.parametrize(
+    ("update", "first"), [("self.kept += 1", 3.0), ("self.kept = torch.arange(7.0, 7 + max(len(x), 1))", 7.0)]
+)
+def test_a_counter_of_steps_or_a_cache_in_a_buffer_is_no_fault(alone, capfd, update, first):
+    assert train_buffered(alone(shards=2), update)[0] == first
+    assert "orch: " not in capfd.readouterr().err

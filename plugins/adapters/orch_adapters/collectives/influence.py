@@ -44,16 +44,24 @@ class InfluenceTest:
         self._compute = compute
         self._merge = merge
 
-    def run(self, ranks: int, *, is_possible: bool) -> None:
-        """Test whether the script's collectives affect its results, and raise NeedsTorchrun if they do."""
+    def run(self, ranks: int, *, is_possible: bool) -> bool:
+        """Test whether the script's collectives affect its results, and raise NeedsTorchrun if they do or may.
+
+        Return False if the batch's loss is not finite, so that another step must repeat the test.
+        """
         problem = f"{_listed(self._calls)} gets the value of only one of {ranks} ranks before the backward pass"
         guards = [call for call in self._calls if call.startswith(GUARD)]
         if guards:
             problem = f"{_listed(guards)} is false, so the loss skips the code for the other ones of {ranks} ranks"
         runs = self._compute_all() if is_possible else None
-        if runs is None:
-            self._session.warn(f"{problem}. If the weights depend on its result, use `orch torchrun`")
-            return
+        if runs is not None and not math.isfinite(runs[0].loss):
+            return False
+        if runs is None or not all(math.isfinite(run.loss) for run in runs):
+            raise NeedsTorchrun(
+                f"{problem}, and orch cannot test whether the gradient depends on its result. In a loop of your own, "
+                f"make that call after the backward pass",
+                ranks,
+            )
         alone, repeated, equal, *different = runs
         if any(_has_other_gradient(run, alone, repeated) for run in (equal, *different)):
             raise NeedsTorchrun(
@@ -67,6 +75,7 @@ class InfluenceTest:
                 f"make that call after the backward pass",
                 ranks,
             )
+        return True
 
     def _compute_all(self) -> list[TrialRun] | None:
         """Compute one batch five times to see how collectives affect it. Return the results, or None if a run fails.
@@ -84,7 +93,7 @@ class InfluenceTest:
             for other_ranks in (OtherRanks.ABSENT, *OtherRanks):
                 with collectives.assuming(other_ranks):
                     runs.append(self._compute())
-            has_losses = all(run.outcomes[0].loss is not None and math.isfinite(run.loss) for run in runs)
+            has_losses = all(run.outcomes[0].loss is not None for run in runs)
             return runs if has_losses and collectives.reached.issuperset(self._calls) else None
         except Exception:  # noqa: BLE001 - the script may fail in any way with made-up values
             return None

@@ -37,7 +37,7 @@ for _ in range(2):
             negatives = [torch.empty_like(mask) for _ in range(dist.get_world_size())]
             dist.all_gather(negatives, mask)
             loss = loss + (errors @ torch.cat(negatives).T).mean()
-        elif FORM == "doubtful" and is_initialized():
+        elif FORM == "untestable" and is_initialized():
             dist.all_gather_object([None, None], loss.item())
         guarded_mean = mean.clone()
         if dist.is_initialized():
@@ -55,7 +55,7 @@ for _ in range(2):
         if FORM == "doubtful":
             accelerator.reduce(count + 1, "sum")
             gather_object([os.getpid()])
-            broadcast(mean)
+            broadcast(mean, from_process=1)
     with torch.no_grad():
         seen.append(torch.cat([accelerator.gather_for_metrics(model(mask)) for mask in held_out]))
 if accelerator.is_main_process:

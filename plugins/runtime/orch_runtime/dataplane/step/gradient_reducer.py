@@ -593,18 +593,17 @@ class GradientReducer:
             elif parameter.grad is not None:
                 parameter.grad = parameter.grad.detach().zero_()
 
-    def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor], replace: Replace) -> tuple[str, ...]:
+    def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor], replace: Replace) -> None:
         """Set the model's buffers to the values that all members share after the step.
 
         Running statistics, such as BatchNorm's, are averaged over the shards. Other changed buffers take the value that
-        shard 0 has computed. Return the names of those other buffers.
+        shard 0 has computed.
         """
         if not isinstance(results, Results) or not present_buffers:
-            return ()  # the only pass has already left the right values in them
+            return  # the only pass has already left the right values in them
         assert self._rounds.main.layout is not None
         rounds = results.rounds_of(len(self._rounds.main.layout.buckets))
-        taken = self.buffer_layout.write(rounds, self.shards, self._rounds.start_buffers, present_buffers, replace)
-        return tuple(taken) if self.shards > 1 else ()
+        self.buffer_layout.write(rounds, self.shards, self._rounds.start_buffers, present_buffers, replace)
 
     def carried(self, results: Decision) -> Sequence[Tensor] | None:
         """Return, for each shard, the bytes that its pass has saved for the same shard's pass in the next step.

@@ -102,19 +102,17 @@ class BufferLayout:
         start: BufferValues,
         buffers: Sequence[Tensor],
         replace: Replace,
-    ) -> list[str]:
+    ) -> None:
         """Set the model's `buffers` to the values that all members share after a step.
 
         `rounds` has the results of exchanging the buffers, and `start` is their snapshot from the start of the step.
 
-        Running statistics are averaged, and other changed buffers take the values of shard 0. Return the names of the
-        buffers of this second kind, leaving out BatchNorm's batch counters.
+        Running statistics are averaged, and other changed buffers take the values of shard 0.
         """
         sums = [result for result in rounds if isinstance(result, Tensor)]
         changed, reshaped = self._changes(sums[0])
         end = len(self.names)
         later = iter(sums[1:])
-        taken = [self.names[position] for position in reshaped]
         if not changed.all():
             start.restore(buffers, replace, keeps_versions=True)
         if reshaped:
@@ -130,11 +128,9 @@ class BufferLayout:
                     total = torch.from_numpy(total.numpy().astype(np.uint16).view(np.int64))
             elif positions := _among(group, changed):
                 total = next(later)
-                taken += [] if group.averaged else [self.names[position] for position in positions]
             else:
                 continue
             _put(positions, total * (1.0 / shards) if group.averaged else total, start, buffers, changed)
-        return [name for name in taken if not name.endswith(COUNTED)]
 
     def _flags(self, values: BufferValues) -> Tensor:
         """Return one flag per buffer: 0 if it is unchanged, 1 if it has changed, and infinity if it is reshaped."""

@@ -31,7 +31,6 @@ from orch_runtime.worker.devices import accelerator
 from orch_runtime.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Provenance
 from orch_runtime.worker.internals import torch_private
 from orch_runtime.worker.process import result_warnings
-from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.packing import tensors_in
 from orch_runtime.worker.state.prepared import Prepared
 
@@ -44,10 +43,9 @@ CARRY = (
     "see Values that are carried over in docs/reference/training-api.md"
 )
 ADVICE = {
-    MISSED: "Later checkpoints include them; --resume-from resumes from another one",
     DIFFERENT: (
-        "It lacks something that your script has made before, such as the position of an iterator, or draws random "
-        "numbers that orch does not seed: see docs/reference/training-api.md"
+        "It draws random numbers that orch does not seed, or lacks state that orch cannot see, such as that of a "
+        "compiled library: see docs/reference/training-api.md"
     ),
     OTHER_DATA: (
         "So your script regenerates them in each epoch, from the model or from random numbers that orch does not seed. "
@@ -64,6 +62,7 @@ class Reproducibility:
     def __init__(self, prepared: Prepared, news: Callable[[], News]) -> None:
         self.why = ""  # the reason, known to all members, why the weights are not reproducible, or ""
         self.found = ""  # such a reason found by this worker, to be sent in the next barrier
+        self.lost = ""  # a message about the script's state that this worker has not received
         self.gradient_checksum = 0  # of shard 0 in the open step, if a joiner will compare it
         self._prepared = prepared
         self._news = news
@@ -102,14 +101,22 @@ class Reproducibility:
             self.gradient_checksum = gradient_checksum(gradients)
         return message
 
-    def compare(self, results: Decision) -> None:
+    def note_loss(self, text: str) -> None:
+        """Warn that this worker lacks some of the script's state, which may or may not matter to the result."""
+        self.lost = self.lost or text
+        result_warnings.doubt(text)
+
+    def compare(self, results: Decision) -> str:
         """Compare this joiner's gradient for a shard with the gradient that a member has computed for the same shard.
 
-        `results` is the outcome of the step, and includes the checksum of the member's gradient. A mismatch is recorded
-        as a reason why the job is not reproducible.
+        `results` is the outcome of the step, and includes the checksum of the member's gradient. After a mismatch,
+        return the message about the state that this worker lacks: it must not join then. If it lacks none, the cause is
+        probably a generator without a seed, and the job only counts as not reproducible.
         """
-        if self.gradient_checksum and results.gradient_checksum not in (0, self.gradient_checksum):
-            self.found = self.found or DIFFERENT
+        if not self.gradient_checksum or results.gradient_checksum in (0, self.gradient_checksum):
+            return ""
+        self.found = self.found or DIFFERENT
+        return self.lost
 
     def apply(self, results: Decision, *, aloud: bool) -> None:
         """Take note if a member has reported that the job's weights are not reproducible.

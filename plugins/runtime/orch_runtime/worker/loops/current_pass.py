@@ -66,7 +66,6 @@ class CurrentPass:
         self._reporter = reporter
         self.is_in_trial = False
         self.report: PassReport | None = None  # None outside a pass
-        self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
 
     def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
         """Begin a pass, and return the object that collects the values that the script logs in it.
@@ -75,7 +74,6 @@ class CurrentPass:
         """
         self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
         self.report.counted = len(task.slice.positions(len(task.chosen or task.samples)))
-        self.had_placeholder |= len(task.samples) < task.slice.of
         self._reporter.note(self._steps.global_step, shard, self.report.samples)
         return self.report
 

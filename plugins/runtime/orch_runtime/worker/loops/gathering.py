@@ -58,7 +58,7 @@ class Gathering:
         if self._loops.context.mesh.slices == 1:
             values = [*self._gather(value, "run.gather()").values()]
         else:
-            slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
+            slices = self._loops.context.mesh.gather_slices("run.gather()", _text(value, "run.gather()"))
             values = [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
         is_merged = self._loops.is_merged_total(caller) and all(is_equal(values[0], other) for other in values[1:])
         return values[:1] if is_merged else values

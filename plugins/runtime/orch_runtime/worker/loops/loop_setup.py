@@ -79,10 +79,6 @@ MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
 MOST_MICRO_BATCHES = 2**20
 
 IDLE = "run.steps() has micro_batches={count}, so at most that many workers compute, and any further ones are idle"
-PLACEHOLDER = (
-    "a shard had fewer samples than a worker has processes, so a process got a sample again as a placeholder. "
-    "Gradients and run.log() leave it out, but totals that the script gives to {call} include it: use run.log()"
-)
 ONE_TRAINING = "a job is one training; start another job for each further one, such as a fold of a cross-validation"
 
 
@@ -108,7 +104,6 @@ class LoopSetup:
         self._device = device
         self._is_alone = setting.alone
         self._is_main = setting.place == 0 and not setting.alone
-        self._warned_of_placeholder = False
         self.guard = LoopGuard()
         self.position = LoopPosition(steps)
         self.check = self.guard.check
@@ -132,7 +127,7 @@ class LoopSetup:
             InnerLoops(whole_batch),
             PortMistakes(result_warnings.warn),
             DoubleResume(steps, outputs.attempts),
-            ScriptTracking(prepared, [seed.generator]),
+            ScriptTracking(prepared, [seed.generator], steps.exactness.note_loss),
             MainCode(setting, bridge, steps, self.position, outputs),
             Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
             mesh,
@@ -358,26 +353,13 @@ class LoopSetup:
         self.check_between_steps("run.sum()")
         if not steps.may_exchange:
             return math.nan  # the other workers may have left their loops already
-        numbers = self.gather_slices("run.sum()", number) if self.context.sliced is not None else [number]
+        numbers = self.context.mesh.gather_slices("run.sum()", number) if self.context.sliced is not None else [number]
         if (known := steps.epoch.recall()) is None:
             members = [[*map(float, text.split())] for text in steps.exchanges.gather(" ".join(map(repr, numbers)))]
             is_merged = all(other == number for member in members for other in member) and self.is_merged_total(caller)
             known = {SUM: number if is_merged else math.fsum(map(math.fsum, members))}
             steps.epoch.remember(known)
         return float(known.get(SUM, math.nan))
-
-    def gather_slices[T](self, call: str, value: T) -> list[T]:
-        """All-gather `value` among the data-parallel processes of this worker.
-
-        If a shard has fewer samples than there are processes, some processes get a duplicate sample. That may distort
-        the gathered values, so a warning is printed the first time. `call` is the name of the API call for messages,
-        such as "run.gather()".
-        """
-        if self._pass.had_placeholder and not self._warned_of_placeholder and not self.context.mesh.ranks.rank:
-            self._warned_of_placeholder = True
-            result_warnings.warn(PLACEHOLDER.format(call=call))
-        self._pass.had_placeholder = False
-        return self.context.mesh.gather_slices(call, value)
 
     def weigh(self, value: Any) -> None:
         """Implement ``run.weigh``: set how much the current pass counts in the mean over the batch's shards."""

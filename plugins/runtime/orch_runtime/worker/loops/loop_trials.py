@@ -39,6 +39,7 @@ from orch_runtime.worker.state.packing import tensors_in
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.trials import divisors, outcomes
+from orch_runtime.worker.trials.batch_buffers import BatchBuffers, Buffers
 from orch_runtime.worker.trials.constant_randomness import HALF, constant_arrays
 from orch_runtime.worker.trials.findings import WEIGHED, LoopEvidence
 from orch_runtime.worker.trials.fixed_statistics import FixedStatistics
@@ -58,6 +59,12 @@ HIDDEN_STATE = (
     "{name} hands values of each sample from one batch to the next ({where}), as the hidden state of an RNN does, and "
     'another worker may compute those samples then: keep it in a variable of the loop, and call run.carry("{short}") '
     "before run.epochs()"
+)
+
+BATCH_BUFFER = (
+    "the model computes its buffer {name} from the samples of a batch ({where}), and it would get only those of the "
+    "first shard: update it after loss.backward(), use --shards 1, or write run.epochs(..., loss_per_shard=True) to "
+    "keep the first shard's value, as under DistributedDataParallel"
 )
 
 logger = logging.getLogger(__name__)
@@ -138,12 +145,15 @@ class Experiment:
     _statistics: FixedStatistics = field(default_factory=FixedStatistics)
     _judges_loss_only: bool | None = None
     _is_half: bool = False
+    _buffers: BatchBuffers | None = None
+    _changed_buffers: dict[Selection, Buffers] = field(default_factory=dict)
 
     # ---------------------------------------------------------------- conclusions
 
     def test_gradient(self, known: LoopEvidence, *, halves: bool) -> LoopEvidence:
         """Return `known` with the findings on the gradient and the values added. `split` is empty if no weights fit."""
         trial = self._trial([len(self.samples)], halves=halves)
+        self._buffers = BatchBuffers(self.host.prepared)
         whole = self._run(trial.whole, has_backward=True)
         parts = {part: self._run(part, has_backward=True) for part in trial.selections if part != trial.whole}
         if WEIGHED in _counts(whole) and all(
@@ -156,6 +166,8 @@ class Experiment:
         found = self._conclude(trial, before, counts, {trial.whole: whole, **parts}, has_backward=True)
         if found.trials == known.trials or found.obstacle == NOISE_OBSTACLE:
             return replace(known, attempts=known.attempts + 1, is_due=False)
+        if found.split and not known.is_per_shard:  # otherwise the loss itself is at fault
+            self._check_buffers(trial.whole, parts)
         if not known.trials:
             found = _with_first_weights(found, _counts(whole))
             self._check_for_hidden_state(found, next(iter(parts.items())))
@@ -231,6 +243,14 @@ class Experiment:
                     continue
             raise LoopError(HIDDEN_STATE.format(name=name, short=name.rpartition(".")[2], where=self.site.where))
 
+    def _check_buffers(self, whole: Selection, parts: Collection[Selection]) -> None:
+        """Raise LoopError if the passes over the `whole` and its `parts` have left other values in a buffer."""
+        assert self._buffers is not None
+        changed = self._changed_buffers
+        own = self._buffers.first_differing(changed[whole], [changed[part] for part in parts])
+        if name := max(self.host.mesh.ranks.gather("a trial's buffers", own)):
+            raise LoopError(BATCH_BUFFER.format(name=name, where=self.site.where))
+
     def _is_repeatable(self, selection: Selection, run: TrialRun) -> bool:
         return math.isclose(self._run(selection, has_backward=False).loss, run.loss, rel_tol=1e-7)
 
@@ -258,6 +278,8 @@ class Experiment:
                     with self._statistics, rounded:
                         results.append(self._pass([number + position for position in positions], has_backward))
                 gradient = self._gradient(results) if has_backward else _stand_in(results)
+                if self._buffers is not None and selection not in self._changed_buffers:
+                    self._changed_buffers[selection] = self._buffers.changed()
         except torch.OutOfMemoryError:
             raise
         except Exception as error:

@@ -56,7 +56,7 @@ class MainCode:
         self._position = position
         self._outputs = outputs
         self._run = int(setting.started_at * 1000)
-        self._duties = MainDuties.NONE
+        self.duties = MainDuties.NONE
         self._was_read = False  # the script has read `run.is_main`
         self._is_always_due = False
         self._is_due = False  # since `_point`
@@ -70,8 +70,8 @@ class MainCode:
 
     def declare(self, duties: MainDuties) -> None:
         """Tell the job which parts of the script must not run without a main worker. Duties only ever grow."""
-        if duties > self._duties:
-            self._duties = duties
+        if duties > self.duties:
+            self.duties = duties
             self._bridge.tell(main_duties=duties)
 
     def search_script(self) -> None:
@@ -120,7 +120,7 @@ class MainCode:
         self._outputs.reach(self._point, is_announced=self._is_due or self._is_always_due)
         if not self._is_on_its_way:
             self._record_progress()
-        if self._applies and self._duties is not MainDuties.TRAINING and self._has_unannounced_writes():
+        if self._applies and self.duties is not MainDuties.TRAINING and self._has_unannounced_writes():
             self.declare(MainDuties.TRAINING)
 
     def arrive(self) -> None:

@@ -9,7 +9,6 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.loop_body import Body, frames_to_loop
 from orch_runtime.worker.internals.overwritten_locals import release_at_loop_heads
-from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.user_code.script_code import count_as_script
 from orch_runtime.worker.variables.found_state import FoundState
@@ -23,6 +22,8 @@ from orch_runtime.worker.variables.unprepared_objects import unprepared
 class ScriptTracking:
     """The observer of a script's variables. It does nothing until :meth:`begin` is called.
 
+    `note_loss` is called with a message about each variable that this worker could not restore.
+
     Attributes:
         is_wanted: Whether another process may ever need the state.
         kept_names: The names of variables that the script has given to ``run.keep``.
@@ -30,7 +31,8 @@ class ScriptTracking:
         pass_variables: The variables of the pass that the script has begun last, if it may be repeated.
     """
 
-    def __init__(self, prepared: Prepared, restored_elsewhere: Iterable[Any]) -> None:
+    def __init__(self, prepared: Prepared, restored_elsewhere: Iterable[Any], note_loss: Callable[[str], None]) -> None:
+        self._note_loss = note_loss
         self._prepared = prepared
         self._restored_elsewhere = [*restored_elsewhere]
         self.is_wanted = False
@@ -105,8 +107,8 @@ class ScriptTracking:
             return
         self._restores = self._prepared.restores
         self._state.check_arrival()
-        self._state.report_losses(result_warnings.doubt)
-        self._indirect.report_losses(result_warnings.doubt)
+        self._state.report_losses(self._note_loss)
+        self._indirect.report_losses(self._note_loss)
 
     @contextmanager
     def _before_passes(self) -> Iterator[bool]:

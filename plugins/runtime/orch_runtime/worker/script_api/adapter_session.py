@@ -189,6 +189,17 @@ class AdapterSession:
         return self._position.in_epochs and not self.step_loop.has_left()
 
     @property
+    def can_exchange(self) -> bool:
+        """Whether the script is at a point of its training at which ``run.gather`` reaches all workers."""
+        is_between_steps = self.is_training and not (self.is_before_exchange or self.accumulation.is_open)
+        return is_between_steps and self._session.loops.waits_for_others("a broadcast")
+
+    @property
+    def has_main_code(self) -> bool:
+        """Whether the training loop has code that only the main worker runs, other than printing."""
+        return self._session.loops.context.main_code.duties is MainDuties.TRAINING
+
+    @property
     def is_fast_forwarding(self) -> bool:
         """Whether the script is skipping ahead from the start of an epoch to the job's current step.
 
@@ -340,6 +351,10 @@ class AdapterSession:
     def doubt(self, text: str) -> None:
         """Warn that a failure or a resume may have changed a result, and mark the job as not bit-exact."""
         result_warnings.doubt(text)
+
+    def note_loss(self, text: str) -> None:
+        """Like :meth:`doubt`, for state that this worker lacks. It then joins only if it computes equal gradients."""
+        self._steps.exactness.note_loss(text)
 
     def refuse(self, text: str) -> NoReturn:
         """End the job with the error `text`, which names a cause and a remedy, even if the script catches it."""

@@ -11,10 +11,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import NoReturn
 
 from orch_core import failpoints, telemetry
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding, planned_resharding
-from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.errors import LoopError, ViewBroken
 from orch_core.contracts.ids import Shard, ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.step.barrier import BarrierPart
@@ -126,7 +127,6 @@ class StepEnd:
         self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
         self._guard = guard
         self.had_gradient = False  # whether any shard of the newest training step had a gradient
-        self._warned_of_buffers = False
         self._replaces_missed_save = False  # a member has asked for a checkpoint in place of a missed one
 
     # ---------------------------------------------------------------- around the reduction
@@ -280,7 +280,9 @@ class StepEnd:
                 stepper.catch_up.read_other_data()
         elif not self._spec.mixed_hardware and work.micro_batches == 1 and self._state.blocks is None:
             # A joiner's pass lacks the gradients of earlier micro-batches, and the values of partitioned weights.
-            self._state.exactness.compare(results)
+            lost = self._state.exactness.compare(results)
+            if lost:
+                self._bridge.give_way(f"it computes another gradient than the others from the same data: {lost}")
 
     def _with_values(self, results: Decision) -> Results:
         """Return `results` with the updated parameter values added, for a worker that has missed their exchange.
@@ -314,7 +316,7 @@ class StepEnd:
         if may_compare and results.difference is None:  # different states may be the cause of different data
             self._data_comparison.check(results, partial(self._gather_again, results))
         if self._prepared.leftovers.has_missed:
-            self._leave_if_others_have_gradients(results)
+            self._leave_for_lack_of_gradients(results)
         results, ruling = self._judge(results, work, may_compare=may_compare)
         requested_saves = results.saves
         is_scored = requested_saves > self._checkpoints.followed and all(part.is_scored for part in results.parts)
@@ -447,14 +449,14 @@ class StepEnd:
     def _lockstep(self) -> Lockstep | None:
         return self._links.agreement.finish_step if local_ranks.current().size > 1 else None
 
-    def _leave_if_others_have_gradients(self, results: Decision) -> None:
-        """Exit if another member still has the previous step's gradients, so that a replacement can receive them.
+    def _leave_for_lack_of_gradients(self, results: Decision) -> NoReturn:
+        """Exit before the step counts, because the script has used old gradients that this worker's state lacked.
 
-        This is called when the script has tried to use those gradients, but the state that this worker received did not
-        include them.
+        If another member still has them, a replacement can receive them. Otherwise this raises LoopError.
         """
         if any(part.leftovers and part.inexact != MISSED for part in results.parts):
             self._bridge.give_way("it lacks the gradients of the previous step")
+        raise LoopError(f"{MISSED}, because it had never used any before: give --resume-from an earlier checkpoint")
 
     def _cursor_after_exchange(self, work: StepWork) -> Cursor:
         """Return the position in the data at which the script continues after an evaluation or all-gather.
@@ -494,19 +496,8 @@ class StepEnd:
         self._gradients.write_mean(lambda parameters, left: write(results, parameters, left, keep=keep))
         if state.blocks is not None and not ruling.skips:
             state.blocks.commit(results)
-        if names := reducer.write_buffers(results, self._prepared.buffer_tensors(), self._prepared.put_buffer):
-            self._warn_of_changed_buffers(names)
+        reducer.write_buffers(results, self._prepared.buffer_tensors(), self._prepared.put_buffer)
         self._guard.apply(ruling)
-
-    def _warn_of_changed_buffers(self, names: tuple[str, ...]) -> None:
-        if self._links.is_first and not self._warned_of_buffers:
-            several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
-            result_warnings.warn(
-                f"your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
-                f"get the value that the first shard of the batch gave it, as under DistributedDataParallel; see "
-                f"Buffers in docs/reference/gradients-and-buffers.md"
-            )
-        self._warned_of_buffers = True
 
     def _next_resharding(self, results: Decision) -> Resharding:
         """Return the setting for how many shards the next step has.
