@@ -44,6 +44,12 @@ def test_a_generated_script_gives_the_results_of_plain_python_despite_a_kill_and
     assert (verdict.outcome, verdict.needless_warnings) == (EQUAL, []), verdict
 
 
+@pytest.mark.thorough
+def test_a_new_worker_that_jumps_into_a_while_loop_gets_the_batchs_loss(tmp_path):
+    verdict = examine(cases.draw(137), tmp_path, [RESUMED])
+    assert verdict.outcome == EQUAL, verdict
+
+
 @pytest.mark.parametrize("seed", thorough_except([71, 67, 3, 14], [71]))
 def test_the_steps_that_run_again_after_a_crash_leave_the_files_of_plain_python(seed, tmp_path):
     verdict = examine(cases.draw(seed), tmp_path, [CRASHED])

@@ -168,7 +168,8 @@ class CustomLoop(AdapterLoop):
         iterators = self._training.iterators
         iterators.read_by_loss = loop_habits.iterators_read_in(body.first_part)
         for name in sorted(iterators.read_by_loss - loop_habits.assigned_in_loops(body)):
-            variables = body.frame.f_locals if name in body.frame.f_locals else body.frame.f_globals
+            is_local = name in body.frame.f_locals and body.frame.f_code.co_name != "<module>"
+            variables = body.frame.f_locals if is_local else body.frame.f_globals
             if name in variables and count_of(variables[name]) is None:  # a counter is restored anyway
                 variables[name] = iterators.wrap(name, variables[name])
 

@@ -48,7 +48,6 @@ class LoopEntrance:
             return None
         if event == "line" and frame.f_lineno in loops:
             self._reached(frame, loops[frame.f_lineno])
-            frame.f_locals  # noqa: B018 - Python copies this back now, and reading variables has emptied it
         return self._trace
 
 

@@ -12,6 +12,7 @@ import dis
 import functools
 import gc
 import itertools
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from inspect import CO_GENERATOR, CO_OPTIMIZED, CO_VARARGS, CO_VARKEYWORDS
 from types import CodeType, FrameType
@@ -24,18 +25,31 @@ _WITHOUT_FRAMES = {
     for kind in (enumerate, filter, map, zip, *vars(itertools).values())
     if isinstance(kind, type) and kind is not itertools.repeat
 }
+_PROXY = type((lambda: sys._getframe().f_locals)())  # of the variables that a frame holds itself
 _BAR = ("n", "last_print_n")
 _COUNT_AT = object.__basicsize__  # offset of an enumerate's counter, unchanged since Python 2.3
 
 
+def namespace(frame: FrameType) -> dict[str, Any]:
+    """Return the mapping that reads and writes the frame's own variables. Use this instead of ``frame.f_locals``.
+
+    A jump to another line sets the hidden variables of a module's comprehensions to None. From then on, ``f_locals``
+    has only those.
+    """
+    known = frame.f_locals
+    if frame.f_code.co_flags & CO_OPTIMIZED or type(known) is not _PROXY:
+        return known
+    return frame.f_globals if all(value is None for value in known.values()) else known
+
+
 def variables(frame: FrameType) -> dict[str, Any]:
     """Return a copy of the frame's local variables that have a value."""
-    return dict(frame.f_locals)
+    return dict(namespace(frame))
 
 
 def seen(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     """Return the values that `names` have in the frame's locals or globals. This is faster than :func:`variables`."""
-    known = frame.f_locals
+    known = namespace(frame)
     others = frame.f_globals
     return {name: known[name] if name in known else others[name] for name in names if name in known or name in others}
 

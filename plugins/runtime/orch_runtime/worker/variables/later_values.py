@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from orch_runtime.worker.internals import frame_variables
+from orch_runtime.worker.internals.frame_variables import namespace
 from orch_runtime.worker.internals.loop_body import ITEMS, Body
 from orch_runtime.worker.user_code.script_code import is_own_module, package_of
 from orch_runtime.worker.variables import variable_liveness
@@ -115,7 +116,7 @@ def places_in(frame: FrameType, accesses: Collection[Access], where: str = "") -
 
 
 def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[str, Place]]:
-    known = frame.f_locals
+    known = namespace(frame)
     free = frame.f_code.co_freevars
     for name, *keys in _in_order(frozenset(accesses)):
         if name not in known or name in free:

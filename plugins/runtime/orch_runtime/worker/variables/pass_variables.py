@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from orch_runtime.worker.internals.frame_variables import namespace
 from orch_runtime.worker.internals.torch_private import keeping_versions
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.user_code.script_code import is_own_module
@@ -51,9 +52,9 @@ class PassVariables:
         restored_elsewhere: Iterable[Any] = (),
     ) -> None:
         self.scope = scope_name(frame)
-        is_module = frame.f_locals is frame.f_globals
+        is_module = namespace(frame) is frame.f_globals
         self._names = {*names, *(globals_of_functions(frame.f_code.co_filename) if is_module else ())} - {*left_out}
-        self._own = SomeVariables(frame.f_locals, self._names)
+        self._own = SomeVariables(namespace(frame), self._names)
         self.objects = ScriptObjects({self.scope: self._own} | _scopes_behind(frame, names))
         self.objects.opens_optimizers = self.objects.filter.watches_libraries = self.objects.filter.skips_shared = True
         modules = (module for _, module in prepared.modules)
@@ -63,7 +64,7 @@ class PassVariables:
 
     def follow(self, frame: FrameType | None) -> None:
         """Use the variables of `frame`, another call of the same function. None releases the present call."""
-        self._own.namespace = {} if frame is None else frame.f_locals
+        self._own.namespace = {} if frame is None else namespace(frame)
 
     def begin(self) -> None:
         """Record the present values, because the script is about to run the code."""
@@ -87,7 +88,7 @@ class PassVariables:
         """Return what has changed since :meth:`begin`. In a replay, `frame` has the function's variables."""
         assert self._start is not None
         own = self._own.namespace
-        self._own.namespace = own if frame is None else frame.f_locals
+        self._own.namespace = own if frame is None else namespace(frame)
         try:
             return self._start.quick_changes()
         finally:
@@ -95,11 +96,11 @@ class PassVariables:
 
     def changes_since(self, start: Snapshot, frame: FrameType | None = None) -> Changes:
         """Return what has changed since the snapshot `start`. In a replay, `frame` has the function's variables."""
-        if frame is None or frame.f_locals is frame.f_globals:
+        if frame is None or namespace(frame) is frame.f_globals:
             return _with_handles_kept(start, start.changes(copies=False))
-        names = self._names.intersection(name for name in frame.f_locals if name.isidentifier())
+        names = self._names.intersection(name for name in namespace(frame) if name.isidentifier())
         return _with_handles_kept(
-            start, start.changes({self.scope: SomeVariables(frame.f_locals, names)}, copies=False)
+            start, start.changes({self.scope: SomeVariables(namespace(frame), names)}, copies=False)
         )
 
     def undo(self, paths: Iterable[Path]) -> None:
@@ -264,10 +265,10 @@ def _scopes_behind(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
     """Return the globals and closures that code in `frame` can reach through the variables `names`, by scope name."""
     module = str(frame.f_globals.get("__name__"))
     scopes: dict[str, Any] = {}
-    if frame.f_locals is not frame.f_globals:
+    if namespace(frame) is not frame.f_globals:
         used = {*names, *globals_of_functions(frame.f_code.co_filename)}
         scopes[module] = SomeVariables(frame.f_globals, used - {*frame.f_code.co_varnames, *frame.f_code.co_cellvars})
-    known: Mapping[str, Any] = frame.f_globals | dict(frame.f_locals)
+    known: Mapping[str, Any] = frame.f_globals | dict(namespace(frame))
     for name in sorted(known.keys() & names):
         value = known[name]
         if type(value) is FunctionType and value.__closure__ and is_own_module(value.__module__ or ""):
