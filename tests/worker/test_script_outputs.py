@@ -105,7 +105,7 @@ def job(tmp_path, monkeypatch):
     (folder := tmp_path / ".orch" / "job").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     job = Job(folder)
-    monkeypatch.setattr(result_warnings, "_recorder", lambda text, is_lasting: job.warnings.append(text))
+    monkeypatch.setattr(result_warnings, "_recorder", lambda text, **_: job.warnings.append(text))
     return job
 
 
@@ -945,6 +945,37 @@ def test_rows_that_another_program_has_appended_after_the_job_ended_stay(job, st
     with job.worker(is_adapted=False):
         job.reach(2)
     assert read("log").split() == ["header", "0", "1", "foreign"]
+
+
+def test_repeated_rows_are_removed_from_a_log_that_another_workers_setup_has_just_emptied(job):
+    with job.worker(is_adapted=False):
+        for step in range(3):
+            job.reach(step)
+            append("log", f"{step}\n")
+        job.reach(3)
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False) as outputs:
+        others = KeptFiles(outputs._folder)
+        with unobserved():
+            others.keep(os.path.realpath("log"), Clash.CONTINUE, owner="elsewhere/w1.", copies=True, beside=".")
+            Path("log").write_text("")
+        job.reach(1)
+        with unobserved():
+            others.put_back([os.path.realpath("log")])
+    assert read("log") == "0\n"
+
+
+def test_a_status_file_that_is_rewritten_in_place_is_not_taken_for_a_log_with_repeated_rows(job):
+    with job.worker(is_adapted=False), open("status", "w") as status:
+        for step in range(8, 12):
+            job.reach(step)
+            status.seek(0)
+            status.write(str(step))
+        job.reach(12)
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False):
+        job.reach(9)
+    assert job.warnings == []
 
 
 @pytest.mark.parametrize("style", ["reopened", "a"])

@@ -4,7 +4,7 @@ A replacement worker runs the script again from the top, and may delete or overw
 """
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from orch_core.contracts.errors import OrchError
 from orch_runtime.local.kept_files import Clash, KeptFiles, shown
@@ -47,6 +47,11 @@ class FileKeeper:
         predecessors in its slot.
         """
         self._paths.update(self._files.abandoned(f"{os.path.dirname(self._owner[:-1])}/" if from_all else self._owner))
+
+    def take_back(self, paths: Collection[str]) -> None:
+        """Restore those of `paths` that any process has backed up, even one that is still in its set-up."""
+        self._paths.update(path for path in self._files.abandoned() if path in paths)
+        self.put_back()
 
     def put_back(self) -> list[str]:
         """Restore all files that are backed up, and return the paths of those that had been changed or deleted."""

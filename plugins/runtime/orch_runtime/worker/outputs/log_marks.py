@@ -126,8 +126,9 @@ class LogMarks:
             base = next(marks, None)
             later_marks += 1
         if base is None or last is None or not (_fits(path, base) and _fits(path, last)):
+            is_rewritten = base is not None and last is not None and _fits(path, last)  # in place, like a status file
             self.keep_rows(path)
-            return base is not None and size_of(path) <= base.size  # the set-up may have trimmed the log itself
+            return is_rewritten or (base is not None and size_of(path) <= base.size)  # a set-up may trim its log
         marked_at = self._marks_of(path).stat().st_mtime
         was_here = bool(later_marks) or earlier.point >= self.point
         has_unmarked_rows = last.is_open and at_start.st_mtime < max(earlier.at, marked_at) + UNMARKED_S

@@ -36,6 +36,7 @@ from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.shared_logs import SharedLogs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
 from orch_runtime.worker.outputs.updated_files import UpdatedFiles
+from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
@@ -289,6 +290,7 @@ class ScriptOutputs:
         if self._is_in_setup:
             with unobserved():
                 self._setup.put_back(also_for_others=self._block is not None)
+                self._take_logs_back()
                 self._logs.note_loop()
         else:
             self.advance()
@@ -512,7 +514,7 @@ class ScriptOutputs:
             self._report(text)
         step = self._position.step()
         if self._block.logged_at > step and logs_with_old_rows:
-            self._warn(
+            result_warnings.doubt(
                 f"the steps after step {step} run again, so {listed(logs_with_old_rows)} may have their lines twice"
             )
 
@@ -528,8 +530,14 @@ class ScriptOutputs:
         direct = record.paths(Use.DIRECT | Use.LOG)
         # Running members may be appending to the logs of `run.once`.
         of_any_worker = {*record.paths(Use.LOG)} - {*direct} if self._position.has_restored() else ()
+        self._take_logs_back()
         rewound = {path for path in (*of_main, *of_any_worker) if self._logs.rewind(path, earlier)}
         return [path for path in direct if path not in rewound and Use.REPEATED in record.use_of(path)]
+
+    def _take_logs_back(self) -> None:
+        """On the main worker, restore the logs that a slower worker's set-up has just emptied, before reading them."""
+        if self.main_progress is not None:
+            self._keeper.take_back({*self._record.paths(Use.LOG)})
 
     def _observe(self, event: FileEvent) -> None:
         if not self._is_watching:
