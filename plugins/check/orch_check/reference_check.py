@@ -162,11 +162,14 @@ def _check_files(rehearsal: Rehearsal, control: Callable[[], Outcome], *, values
     if rehearsal.calm.failure:
         return
     report.files = sorted(written)
+    has_saved = report.saved_after is not None or any(file.tensors for file in [*expected.values(), *written.values()])
     if report.saved_after is not None and not (written or expected):
         report.not_compared.append(NO_FILES)
         report.mark(Stage.FILES, Status.NOT_REACHED, "the check has found none")
     elif not rehearsal.reaches_end:  # open files are incomplete
         report.mark(Stage.FILES, Status.NOT_REACHED, "they are complete only at the script's end")
+    elif not (rehearsal.is_whole or has_saved):  # the saves may be due only in later steps
+        report.mark(Stage.FILES, Status.NOT_REACHED, f"no save in the shortened run: {rehearsal.remedy_for_length}")
     elif not (written or expected):
         report.mark(Stage.FILES, Status.NOT_NEEDED, "the script writes none")
     elif report.steps != len(rehearsal.reference.steps):

@@ -119,6 +119,17 @@ def test_all_runs_end_where_the_reference_run_was_ended():
 
 
 @pytest.mark.parametrize(
+    ("files", "code"), [({}, 2), ({"log.csv": Content(rows=3)}, 2), ({"weights.npz": Content(frozenset([1]))}, 0)]
+)
+def test_a_training_that_was_ended_early_passes_only_if_the_script_has_saved(files, code):
+    def ended(outcome):
+        return replace(with_traces(lambda trace: replace(trace, facts={ENDED_EARLY: 36}))(outcome), files=files)
+
+    shown = check(plain=ended, calm=ended, kill=ended, resume=ended)
+    assert (shown["exit_code"], "files" in shown["not_reached"]) == (code, code == 2)
+
+
+@pytest.mark.parametrize(
     ("facts", "output", "code"), [({ENDED_EARLY: 36}, "KeyError", 2), ({}, "URLError", 2), ({}, "KeyError", 3)]
 )
 def test_the_script_is_not_blamed_for_an_end_that_the_check_has_broken(facts, output, code):
