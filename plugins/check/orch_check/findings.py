@@ -3,15 +3,14 @@
 A remedy must be one that the script can use: a script with a framework has no `run` whose methods it could call.
 """
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from orch_check.compare import GRADIENTS, SAMPLES, STEP_COUNT, WEIGHTS, Comparison, Difference
+from orch_check.compare import Comparison, Difference
 from orch_check.compare_files import SPREAD
 from orch_check.sandboxed_run import Outcome
-from orch_check.trace_files import ENDS_ON_MAIN, FRAMEWORK, LOADED, MAIN, RATE, Trace, successors_of_main
+from orch_check.trace_files import FRAMEWORK, MAIN, Trace
 
 Disturbance = Literal["kill", "resume"]
 
@@ -23,7 +22,6 @@ TITLES = {
     "port": "the script is not fully ported from DistributedDataParallel",
 }
 NEW_WORKER = {"kill": "The replacement worker", "resume": "The resumed job"}
-FILE_ERROR = re.compile(r"File(Exists|NotFound)Error|already exists|not empty")  # as when two workers use one path
 ACCEPT = "--accept-shard-dependence"
 TORCHRUN = "`orch torchrun`, which runs the script as torchrun does, and restarts it from its own checkpoints"
 
@@ -40,9 +38,7 @@ class Finding:
 
 def shard_finding(comparison: Comparison, job: Trace, *, lossy: bool, ranks: int = 1) -> Finding:
     """Explain why a reference run with `ranks` processes and the job differ. `lossy`: gradients may be compressed."""
-    first = min(comparison.differences, key=lambda found: (found.step, found.quantity != GRADIENTS))
-    begins_outside_the_loss = first.quantity != GRADIENTS and GRADIENTS not in comparison.inconclusive
-    if lossy and not begins_outside_the_loss:
+    if lossy:
         cause = "The strategy of --sync or --sync-opt may compress gradients. This would hide any other cause."
         remedy = f"Check again without these options. If that passes, add {ACCEPT}."
     elif ranks > 1:
@@ -54,22 +50,14 @@ def shard_finding(comparison: Comparison, job: Trace, *, lossy: bool, ranks: int
     elif FRAMEWORK in job.facts:
         cause = "orch has divided a batch that the script needs whole, or reads the data in another order (streams)."
         remedy = f"Use {TORCHRUN}. If the difference is harmless, add {ACCEPT}."
-    elif begins_outside_the_loss and all(
-        found.quantity not in (GRADIENTS, WEIGHTS) for found in comparison.differences
-    ):
-        cause = "A logged value or a decision is based on one worker's samples, or on something that is not their mean."
-        remedy = "Log means over samples before backward(), and take totals from run.means or run.evaluate."
-    elif begins_outside_the_loss:
-        cause = f"{first.quantity} differs before the gradients do: the script acts on one worker's part of the batch."
-        remedy = "Base decisions on values that are equal on all workers, such as loader.means and run.means."
     elif "batch norm" in job.facts:
         cause = "The model has BatchNorm, which normalizes each shard by itself. This would hide any other cause."
         remedy = f"Use GroupNorm or LayerNorm, or fix the number with `orch run --shards N` and add {ACCEPT}."
     else:
         cause = (
             "The loss is one per shard, but compares the samples of a batch (contrastive losses), is a sum, or is a "
-            "mean over tokens. Other causes are local optimizer steps (DiLoCo), a private random generator, and data "
-            "in another order (streams)."
+            "mean over tokens. Other causes are a computation that depends on the shards only between orch's trials, "
+            "local optimizer steps (DiLoCo), a private random generator, and data in another order (streams)."
         )
         remedy = (
             "Without loss_per_shard=True, orch finds the weights of sums and means. A loss that needs the whole "
@@ -89,49 +77,40 @@ def schedule_finding(differences: Sequence[Difference], job: Trace, reference: s
 
 
 def end_finding(job: Outcome, main: Trace, reference: str) -> Finding:
-    """Explain that the undisturbed job has failed after its last step."""
-    cause = f"The script succeeds under {reference}, but the job fails after its last step: {job.failure}."
-    has_file_error = FILE_ERROR.search(job.error) is not None
-    has_other_failed = job.failed_worker not in ("", MAIN)
-    if ENDS_ON_MAIN not in main.facts and (has_file_error or has_other_failed):
-        cause += " Several workers may have run code that works only once, such as a save that refuses to overwrite."
-        return Finding("end", cause, _write_once(main), output=job.output)
-    remedy = f"Use {TORCHRUN}." if FRAMEWORK in main.facts else ""
-    return Finding("end", f"{cause} The output above shows the error.", remedy, output=job.output)
+    """Report that the undisturbed job has failed after its last step. The job's own error has the cause."""
+    cause = f"The script succeeds under {reference}, but the job fails after its last step: {job.reason}."
+    return Finding("end", cause, _use_torchrun(main), output=job.output)
 
 
 def reference_file_finding(comparison: Comparison, job: Trace, reference: str) -> Finding:
     """Explain why the undisturbed job has other files than the reference run."""
     cause = f"Even without a failure, the job's files are not those of {reference}. Several workers may write them."
-    return Finding("end", cause, _write_once(job), comparison.differences)
+    if FRAMEWORK in job.facts:
+        remedy = f"Write files under the framework's test for the main process.{_or_torchrun(job)}"
+    else:
+        remedy = "Save with run.save, and write other files under `if run.is_main:`."
+    return Finding("end", cause, remedy, comparison.differences)
 
 
 def recovery_finding(kind: Disturbance, comparison: Comparison, job: Outcome, *, lossy: bool) -> Finding:
     """Explain why a disturbed job has trained differently from an undisturbed one, or has failed."""
     main = job.traces.get(MAIN, Trace())
-    quantities = {found.quantity for found in comparison.differences}
-    has_other_schedule = any(name in (STEP_COUNT, SAMPLES) or name.endswith(RATE) for name in quantities)
-    loads_only_later = LOADED in successors_of_main(job.traces).facts and LOADED not in main.facts
     if comparison.before_kill:
         cause = (
             f"Two equal jobs differ even before the {kind}, so work that is repeated after one differs, too. The "
             "script probably uses a random generator without a seed, the clock, or an unordered list of files."
         )
         remedy = "Draw from the global generators of torch, numpy and random, which orch seeds."
-    elif has_other_schedule and loads_only_later:
-        cause = f"{NEW_WORKER[kind]} loads the script's own checkpoint, in addition to the state that orch restores."
-        remedy = f"Turn off the script's own resuming.{_or_torchrun(main)}"
     elif not comparison.differences:
         cause = "The output above shows the error."
-        remedy = f"Use {TORCHRUN}." if FRAMEWORK in main.facts else ""
+        remedy = _use_torchrun(main)
     else:
         cause = f"{NEW_WORKER[kind]} lacks state that orch cannot transfer, such as an iterator or a library's object."
-        way_out = _or_torchrun(main) if FRAMEWORK in main.facts else ""
-        remedy = f"If the state is your own, keep it in numbers, tensors, lists or dicts.{way_out}"
+        remedy = f"If the state is your own, keep it in numbers, tensors, lists or dicts.{_or_torchrun(main)}"
     if lossy:
         cause += " The strategy of --sync may also have lost state with the worker: check again without it."
     if job.failure:
-        cause = f"The job fails only with the {kind}: {job.failure}. {cause}"
+        cause = f"The job fails only with the {kind}: {job.reason}. {cause}"
     return Finding(kind, cause, remedy, comparison.differences, job.output if job.failure else "")
 
 
@@ -153,17 +132,16 @@ def stop_finding(error: str) -> Finding:
 
 def file_finding(kind: Disturbance, comparison: Comparison, job: Trace) -> Finding:
     """Explain why a kill or a resume changes the files, although it does not change the training."""
-    reason = "a save was due while the main worker was missing" if kind == "kill" else "the stop has left files behind"
     cause = (
         f"Training is unchanged, but its files are not. {NEW_WORKER[kind]} has chosen another folder, has overwritten "
-        f"a file, or lacks a saved object such as a history; or {reason}."
+        "a file, or lacks a saved object such as a history."
     )
     if any(found.detail.startswith(SPREAD) for found in comparison.differences):
         remedy = "Give the script a fixed output folder."
     elif FRAMEWORK in job.facts:
         remedy = f"If you need these files, use {TORCHRUN}."
     else:
-        remedy = "Save with run.save on every worker, append to tables, and give all saved objects to run.keep."
+        remedy = "Save with run.save, append to tables, and keep what you save in numbers, tensors, lists or dicts."
     return Finding(kind, cause, remedy, comparison.differences)
 
 
@@ -173,10 +151,8 @@ def port_finding(message: str) -> Finding:
     return Finding("port", f"{cause[0].upper()}{cause[1:]}.", f"{remedy}.")
 
 
-def _write_once(job: Trace) -> str:
-    if FRAMEWORK in job.facts:
-        return f"Write files under the framework's test for the main process.{_or_torchrun(job)}"
-    return "Save with run.save, and write other files under `if run.is_main:`."
+def _use_torchrun(job: Trace) -> str:
+    return f"Use {TORCHRUN}." if FRAMEWORK in job.facts else ""
 
 
 def _or_torchrun(job: Trace) -> str:

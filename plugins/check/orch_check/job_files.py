@@ -24,16 +24,10 @@ def setup_error(shared: Path) -> str:
     return next((text.split(": ", 1)[-1] for text in texts), "")
 
 
-def stop_error(shared: Path) -> str:
-    """Return the error with which the job has ended after `orch stop`, or ""."""
-    failure = _summary(shared / STOPPED_SUMMARY).get("failure")
+def error(summary: Path) -> str:
+    """Return the error with which the run of the file `summary` has ended, or ""."""
+    failure = _summary(summary).get("failure")
     return str(failure["message"]) if failure else ""
-
-
-def failed_worker(shared: Path) -> str:
-    """Return the worker whose error has ended the job, or ""."""
-    failure = _summary(shared / SUMMARY).get("failure") or {}
-    return str(failure.get("worker") or "")
 
 
 def warnings(shared: Path) -> list[str]:

@@ -60,7 +60,12 @@ class Outcome:
     stop_error: str = ""  # with which the job has ended at `orch stop`
     warnings: tuple[str, ...] = ()  # about the job's result
     error: str = ""  # the messages of the exception with which a run has failed, and of its causes
-    failed_worker: str = ""  # whose error has ended the job
+    job_error: str = ""  # the job's own description of its failure
+
+    @property
+    def reason(self) -> str:
+        """The most specific description of the failure, without a full stop."""
+        return (self.job_error or self.failure).rstrip(".")
 
 
 def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers: bool, **orders: Any) -> Outcome:
@@ -95,10 +100,10 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
             output,
             files={} if failure else written_files.read(folder),
             setup_error=job_files.setup_error(shared),
-            stop_error=job_files.stop_error(shared),
+            stop_error=job_files.error(shared / job_files.STOPPED_SUMMARY),
             warnings=tuple(warnings),
             error="\n".join(errors),
-            failed_worker=job_files.failed_worker(shared),
+            job_error=job_files.error(shared / job_files.SUMMARY),
         )
     finally:
         remove(folder)

@@ -22,13 +22,11 @@ ALL_PARAMETERS = "all parameters"
 
 # Facts about a process.
 SAVED = "saved"  # the script has saved tensors, after its first step
-LOADED = "loaded"  # the script has called `torch.load`, before its first step
 ACCELERATED = "accelerated"  # parameters are on an accelerator, whose kernels may vary
 FRAMEWORK = "framework"  # the script does not call `orch.init()`
 ADAPTIVE_RATE = "adaptive rate"  # a scheduler sets the learning rate by a metric
 ENDED_EARLY = "ended early"  # the probe has asked the loop to end
 OF_ONE_RANK = "of one rank: {}"  # Lightning has not reduced the validation result with this name across the ranks
-ENDS_ON_MAIN = "ends on main"  # only the main worker runs the code after training
 HELD_AT_END = "held at end"  # the probe has kept the code after training from running
 
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that
@@ -136,13 +134,9 @@ def slot_of(process: str) -> str:
 
 
 def successors_of_main(traces: Mapping[str, Trace]) -> Trace:
-    """Return the steps and facts of all later main workers of a job. orch may restart one during its set-up."""
-    joined = Trace()
-    for worker, trace in sorted(traces.items()):
-        if worker != MAIN and slot_of(worker) == slot_of(MAIN) and trace.steps:
-            joined.steps += trace.steps
-            joined.facts |= trace.facts
-    return joined
+    """Return the steps of all later main workers of a job. orch may restart one during its set-up."""
+    successors = sorted(worker for worker in traces if worker != MAIN and slot_of(worker) == slot_of(MAIN))
+    return Trace([step for worker in successors for step in traces[worker].steps])
 
 
 def _sum(sketches: Sequence[Sketch]) -> list[Sketch]:

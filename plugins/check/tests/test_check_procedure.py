@@ -8,7 +8,7 @@ import pytest
 from orch_check import check_procedure, report, training_length
 from orch_check.rehearsal import Options
 from orch_check.sandboxed_run import Outcome, SandboxError, Setup
-from orch_check.trace_files import ENDED_EARLY, ENDS_ON_MAIN, FRAMEWORK, HELD_AT_END, LOADED, Step, Trace
+from orch_check.trace_files import ENDED_EARLY, FRAMEWORK, HELD_AT_END, Step, Trace
 from orch_check.written_files import Content
 
 LR = "lr of group 0 (optimizer)"
@@ -33,10 +33,7 @@ class Simulation:
         traces = {"w0.1": trace, "w1.1": trace} if workers else {"plain": trace}
         if after := orders.get("kill_after") or orders.get("stop_after"):
             kind, successor = ("kill", "w0.3") if "kill_after" in orders else ("resume", "w0.1.resumed")
-            traces = {
-                "w0.1": Trace(trace.steps[:after], trace.facts),
-                successor: Trace(trace.steps[after:], {LOADED: 0}),
-            }
+            traces = {"w0.1": Trace(trace.steps[:after], trace.facts), successor: Trace(trace.steps[after:])}
         self.orders[kind] = orders
         outcome = Outcome(traces, files={"log.csv": Content(rows=3)})
         return self.changes.get(kind, lambda same: same)(outcome)
@@ -149,7 +146,7 @@ def test_the_script_is_not_blamed_for_an_end_that_the_check_has_broken(facts, ou
             "a is",
         ),
         ({"kill": with_outcome(failure=FAILURE)}, "kill", "only with the kill"),
-        ({"resume": with_steps(22, logged={LR: 0.0})}, "resume", "own checkpoint"),
+        ({"resume": with_steps(22, logged={LR: 0.0})}, "resume", f"step 22, {LR}"),
         ({"resume": with_steps(22, samples=1)}, "resume", "1 so far instead of 176"),
         ({"resume": with_outcome(files={"log.csv": Content(rows=2)})}, "resume", "2 rows instead of 3"),
         ({"resume": with_outcome(stop_error="no best model")}, "resume", "no best model"),
@@ -192,19 +189,11 @@ def test_a_hint_appears_only_if_it_fits_the_error(error, hint):
     assert ("--allow-network" in given) == (hint == "--allow-network")
 
 
-@pytest.mark.parametrize(
-    ("worker", "error", "facts", "blames_several"),
-    [
-        ("w0.1", "FileExistsError: final", {}, True),
-        ("w1.1", "AssertionError", {}, True),
-        ("w0.1", "TypeError: cannot pickle a lock", {}, False),
-        ("w0.1", "FileNotFoundError: best.ckpt", {ENDS_ON_MAIN: 36}, False),
-    ],
-)
-def test_several_workers_are_blamed_for_a_failed_end_only_if_that_fits(worker, error, facts, blames_several):
-    with_facts = with_traces(lambda trace: replace(trace, facts=trace.facts | facts))
-    shown = check(calm=lambda job: replace(with_facts(job), failure=FAILURE, error=error, failed_worker=worker))
-    assert (kinds(shown), "Several workers" in shown["findings"][0]["cause"]) == (["end"], blames_several)
+@pytest.mark.parametrize("run", ["calm", "kill", "resume"])
+def test_the_finding_for_a_failed_job_quotes_the_jobs_own_error(run):
+    error = "the states of w1.1 and w0.2 differ in scale"
+    (finding,) = check(**{run: with_outcome(failure=FAILURE, job_error=error)})["findings"]
+    assert error in finding["cause"]
 
 
 def test_a_learning_rate_is_compared_after_the_weights_have_drifted_apart():

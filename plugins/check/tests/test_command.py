@@ -292,7 +292,7 @@ def test_a_mutant_of_orch_is_found(check, name):
     assert result(report) == (1, [kind])
     (finding,) = report["findings"]
     assert evidence in f"{finding['differences']} {finding['output']}"
-    assert ("Several workers" in finding["cause"]) == (name == "final-save")
+    assert ("another worker may have created" in finding["output"]) == (name == "final-save")
 
 
 @pytest.mark.live

@@ -176,11 +176,9 @@ def test_random_numbers_do_not_hide_a_larger_fault():
     assert found(compare_shards(trace(), trace(lambda step: 0.5), TOLERANCE, trace(noise(0.02, 0)))) == {"gradients": 1}
 
 
-def test_a_loss_that_differs_while_random_numbers_hide_the_gradients_is_blamed_on_the_loss():
+def test_a_loss_that_differs_is_found_although_random_numbers_hide_the_gradients():
     job = trace(noise(0.1, 0), logged=lambda step: {LOSS: 0.5})
-    comparison = compare_shards(trace(), job, TOLERANCE, trace(noise(0.1, 1)))
-    assert found(comparison) == {LOSS: 1}
-    assert "contrastive" in findings.shard_finding(comparison, job, lossy=False).cause
+    assert found(compare_shards(trace(), job, TOLERANCE, trace(noise(0.1, 1)))) == {LOSS: 1}
 
 
 def test_steps_before_the_first_random_number_are_compared_exactly():

@@ -11,7 +11,7 @@ from orch_check.probe import control_randomness, disable_experiment_trackers, fr
 from orch_check.probe.imports import IMPORTS, after_import
 from orch_check.probe.interventions import Interventions
 from orch_check.probe.recorder import Recorder, process_name
-from orch_check.trace_files import ENDS_ON_MAIN, PLAIN, VARIABLE, Instructions
+from orch_check.trace_files import PLAIN, VARIABLE, Instructions
 from orch_runtime.api import probe as runtime
 
 
@@ -30,7 +30,6 @@ def install() -> None:
     runtime.report_logged(IMPORTS, recorder.log)
     runtime.report_mistakes(IMPORTS, recorder.note_mistake)
     runtime.report_passes(IMPORTS, recorder.note_pass)
-    runtime.report_end_on_main(IMPORTS, lambda: recorder.note(ENDS_ON_MAIN))
     runtime.restrict_optimizer_reads(IMPORTS)
     frameworks.observe(recorder)
     interventions.attach_frameworks()

@@ -1,6 +1,5 @@
 """Recording of one process's optimizer steps and logged values."""
 
-import io
 import json
 import os
 import weakref
@@ -16,7 +15,6 @@ from orch_check.trace_files import (
     ADAPTIVE_RATE,
     FIRST_PID,
     FRAMEWORK,
-    LOADED,
     PLAIN,
     RESUMED,
     SAVED,
@@ -29,10 +27,10 @@ from orch_runtime.api import probe as runtime
 from orch_runtime.api.patches import Patch
 
 PATCH = Patch(
-    "torch.{autocast.__init__,save,load}",
+    "torch.{autocast.__init__,save}",
     "torch.optim.lr_scheduler.ReduceLROnPlateau.step",
     "safetensors.torch.save_file",
-    reason="Under orch check, records the script's precision, saves and loads, and whether its rate follows a metric.",
+    reason="Under orch check, records the script's precision and saves, and whether its rate follows a metric.",
 )
 
 
@@ -59,7 +57,6 @@ class Recorder:
         if not self._instructions.workers:
             self._batch_sizes.attach(torch)
         PATCH.wrap(torch.optim.lr_scheduler.ReduceLROnPlateau, "step", self._note_adaptive_rate)
-        PATCH.wrap(torch, "load", self._note_load)
         PATCH.wrap(torch.autocast, "__init__", self._note_autocast)
         PATCH.wrap(torch, "save", self._note_save)
 
@@ -117,11 +114,6 @@ class Recorder:
             raise
         if self.steps:
             self.note(SAVED)
-
-    def _note_load(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if not self.steps and args and not isinstance(args[0], io.BytesIO):
-            self.note(LOADED)
-        return original(*args, **kwargs)
 
     def _note_adaptive_rate(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self.note(ADAPTIVE_RATE)
