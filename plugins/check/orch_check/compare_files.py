@@ -18,25 +18,12 @@ SPREAD = "the saves are spread over"
 NUMBER = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9a-f]{8,}|\d+")
 CLOCK = re.compile(r"[1-9]\d{9}|\d\d[-:]\d\d[-:]\d\d")  # such names vary, and need no second job to show it
 FRACTION = re.compile(r"\d\.\d")  # a metric in a name, which rounding may change
-ABSENT_STEPS = 2  # a table may lack the rows of the step with the kill, and of the one that the survivor finishes
 
 
 def compare_files(calm: Files, killed: Files, steps: int, again: Files | None = None) -> Comparison:
     """Compare the files of a job with a kill after `steps` steps. `again` are those of a second undisturbed job."""
     again = calm if again is None else again
-
-    def describe(expected: Files, present: Files) -> str:
-        allowed = math.ceil(_count_rows(expected) * ABSENT_STEPS / steps)
-        return _other_tensors(expected, present) or _lost_rows(expected, present, allowed)
-
-    def describe_doubt(expected: Files, present: Files) -> str:
-        """Describe an allowed loss that may be a cut history, in a long text or in a table without a row per step."""
-        return _lost_rows(expected, present, min(ABSENT_STEPS, _count_rows(expected) * ABSENT_STEPS // steps))
-
-    result = _compare_groups(calm, killed, again, steps, describe)
-    if not (result.differences or result.not_compared):
-        shorter = _compare_groups(calm, killed, again, steps, describe_doubt).differences
-        result.not_compared += [f"rows that may belong to the steps of the kill: {found.detail}" for found in shorter]
+    result = _compare_groups(calm, killed, again, steps, _lost_contents)
     if (split := _split_folders(calm, killed)) and not _split_folders(calm, again):
         result.differences.insert(0, _difference(steps, _spread_over(split[0])))
     return result
@@ -47,8 +34,7 @@ def compare_resumed_files(calm: Files, resumed: Files, steps: int, warnings: Seq
 
     def describe(expected: Files, present: Files) -> str:
         has_more_headers = len(present) > len(expected)
-        lost = _other_tensors(expected, present) or _lost_rows(expected, present, 0)
-        return lost or ("" if has_more_headers else _other_rows(expected, present))
+        return _lost_contents(expected, present) or ("" if has_more_headers else _other_rows(expected, present))
 
     result = _compare_groups(calm, resumed, again, steps, describe)
     usual = {name for names in _folders(calm).values() for name in names}
@@ -118,24 +104,13 @@ def _groups(files: Files) -> dict[str, Files]:
     return groups
 
 
-def _other_tensors(expected: Files, present: Files) -> str:
-    """Describe the first tensors of a group that `present` lacks, or return ""."""
+def _lost_contents(expected: Files, present: Files) -> str:
+    """Describe the first tensors of a group that `present` lacks, or else its lack of rows, or return ""."""
     for name, content in expected.items():
         if content.tensors and content not in ([present[name]] if name in present else present.values()):
             return f"{name} has other tensors" if name in present else f"no file has the tensors of {name}"
-    return ""
-
-
-def _lost_rows(expected: Files, present: Files, allowed: int) -> str:
-    """Describe the loss of more than `allowed` rows of a group, or return ""."""
-    due = _count_rows(expected)
-    rows = _count_rows(present)
-    return f"{min(expected)} has {rows} rows instead of {due}" if due - rows > allowed else ""
-
-
-def _count_rows(files: Files) -> int:
-    """Return the number of table rows, text lines and list items in a group."""
-    return sum(content.rows + content.entries for content in files.values())
+    due, rows = (sum(content.rows + content.entries for content in files.values()) for files in (expected, present))
+    return f"{min(expected)} has {rows} rows instead of {due}" if rows < due else ""
 
 
 def _other_rows(expected: Files, present: Files) -> str:

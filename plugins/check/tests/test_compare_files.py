@@ -17,8 +17,8 @@ LOG, A, B, C = Content(), *(Content(frozenset([number])) for number in range(3))
     [
         ({"1.png": LOG, "2.png": LOG}, None, {"1.png": LOG}, ["2.png is missing"]),
         ({"1.pt": A, "2.pt": B}, None, {"1.pt": B, "2.pt": A}, ["1.pt has other tensors"]),
-        ({"m.csv": Content(rows=10)}, None, {"m.csv": Content(rows=5)}, ["m.csv has 5 rows instead of 10"]),
-        ({"m.csv": Content(rows=10)}, None, {"m.csv": Content(rows=8)}, []),
+        ({"card.md": Content(entries=4)}, None, {"card.md": Content(entries=3)}, ["card.md has 3 rows instead of 4"]),
+        ({"m.csv": Content(rows=10)}, None, {"m.csv": Content(rows=9)}, ["m.csv has 9 rows instead of 10"]),
         ({"98.log": LOG}, {"120.log": LOG}, {"101.log": LOG, "102.log": LOG}, []),
         ({"98.log": LOG}, {"120.log": LOG}, {}, ["98.log is missing"]),
         ({"tfevents.1798488329": LOG}, None, {"tfevents.1798488340": LOG}, []),
@@ -62,14 +62,6 @@ def test_a_second_folder_after_a_resume_is_a_difference_unless_the_job_names_it(
     calm = {"10-00-00/m.pt": A}
     comparison = compare_resumed_files(calm, {"10-00-30/m.pt": B, "10-00-50/m.pt": A}, 10, warnings, calm)
     assert (len(comparison.differences), len(comparison.not_compared)) == (differences, 1 - differences)
-
-
-@pytest.mark.parametrize(("due", "rows"), [(187, 182), (4, 3)])
-def test_a_loss_that_the_steps_of_the_kill_could_explain_is_named(due, rows):
-    comparison = compare_files({"card.md": Content(entries=due)}, {"card.md": Content(entries=rows)}, 24)
-    (note,) = comparison.not_compared
-    assert note.endswith(f"card.md has {rows} rows instead of {due}")
-    assert not comparison.differences
 
 
 def test_the_checkpoint_of_a_stop_is_no_second_folder():
