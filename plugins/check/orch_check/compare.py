@@ -54,7 +54,7 @@ MEASUREMENT = re.compile(  # names of logged values that describe the machine, n
 class Difference:
     """The difference in one quantity at one step."""
 
-    quantity: str  # "gradients", "weights", or the name of a logged value
+    quantity: str  # "gradients", "weights", the name of a logged value, or the label of a part of the state
     step: int
     relative: float
     detail: str  # the parameter that differs most, or both values
@@ -68,6 +68,7 @@ class Comparison:
     ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that do not limit the verdict
     before_kill: bool = False  # the two jobs differ without the kill or the stop, too
     is_inexact: bool = False  # ... at least in their last bits
+    first_state: Difference | None = None  # the setting or tensor in which two exact jobs differ first
 
 
 Series = dict[str, list[Difference]]  # by quantity
@@ -195,6 +196,7 @@ def compare_jobs(
             result.not_compared.append(f"the jobs' values after step {first_steps}, because their last bits add up")
     else:
         result = _first_differences(_measure(early), _measure(pairs), lambda _: 0.0)
+        result.first_state = _first_state(pairs)
     result.before_kill |= not start_alike(calm[MAIN], disturbed[MAIN])
     result.differences += sample_differences(pairs)
     if ended:
@@ -256,6 +258,17 @@ def _first_differences(before: Series, series: Series, limit_of: Callable[[str],
     return result
 
 
+def _first_state(pairs: Pairs) -> Difference | None:
+    """Return the first optimizer setting, buffer, gradient or parameter that has another checksum, or None."""
+    for number, due, step in pairs:
+        expected = dict(zip(due.labels, due.checksums, strict=True))
+        actual = zip(step.labels, step.checksums, strict=True)
+        if labels := [label for label, checksum in actual if expected.get(label, checksum) != checksum]:
+            others = f", and {len(labels) - 1} more in this step" if len(labels) > 1 else ""
+            return Difference(labels[0], number, math.inf, f"differs first{others}")
+    return None
+
+
 def _until(step: int, pairs: Pairs) -> Pairs:
     return [pair for pair in pairs if pair[0] <= step]
 
@@ -300,11 +313,7 @@ def _measure(pairs: Pairs) -> Series:
     for number, *steps in pairs:
         is_summed = any(step.names == [ALL_PARAMETERS] for step in steps)
         due, other = (step.summed() if is_summed else step for step in steps)
-        moved = max(_distance(due.weights, due.initial), ZERO * _norm(due.weights))
-        found = [
-            _gradient_difference(number, due, other),
-            Difference(WEIGHTS, number, _ratio(_distance(due.weights, other.weights), moved), "of the distance moved"),
-        ]
+        found = [_gradient_difference(number, due, other), _weight_difference(number, due, other)]
         for name, value in due.logged.items():
             if name in other.logged and not MEASUREMENT.search(name):
                 relative = _ratio(_gap(value, other.logged[name]), scales[name])
@@ -323,6 +332,14 @@ def _gradient_difference(number: int, one: Step, other: Step) -> Difference:
         for first, second, name in zip(one.gradients, other.gradients, other.names, strict=True)
     )
     return Difference(GRADIENTS, number, relative, f"over {name}" if name == ALL_PARAMETERS else f"most in {name}")
+
+
+def _weight_difference(number: int, one: Step, other: Step) -> Difference:
+    moved = max(_distance(one.weights, one.initial), ZERO * _norm(one.weights))
+    parameters = zip(one.weights, other.weights, other.names, strict=False)
+    _, name = max((_distance([first], [second]), name) for first, second, name in parameters)
+    detail = "of the distance moved" if name == ALL_PARAMETERS else f"of the distance moved, most in {name}"
+    return Difference(WEIGHTS, number, _ratio(_distance(one.weights, other.weights), moved), detail)
 
 
 def _first_noisy_step(noise: Sequence[Difference], varied: Trace | None, tolerance: float) -> float:

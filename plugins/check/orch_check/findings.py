@@ -111,7 +111,7 @@ def recovery_finding(kind: Disturbance, comparison: Comparison, job: Outcome, *,
         cause += " The strategy of --sync may also have lost state with the worker: check again without it."
     if job.failure:
         cause = f"The job fails only with the {kind}: {job.reason}. {cause}"
-    return Finding(kind, cause, remedy, comparison.differences, job.output if job.failure else "")
+    return Finding(kind, cause, remedy, _earliest_first(comparison), job.output if job.failure else "")
 
 
 def setup_finding(kind: Disturbance, job: Outcome) -> Finding:
@@ -133,8 +133,8 @@ def stop_finding(error: str) -> Finding:
 def file_finding(kind: Disturbance, comparison: Comparison, job: Trace) -> Finding:
     """Explain why a kill or a resume changes the files, although it does not change the training."""
     cause = (
-        f"Training is unchanged, but its files are not. {NEW_WORKER[kind]} has chosen another folder, has overwritten "
-        "a file, or lacks a saved object such as a history."
+        f"The weights are unchanged, but the files are not. {NEW_WORKER[kind]} has chosen another folder, has "
+        "overwritten a file, or lacks a saved object such as a history."
     )
     if any(found.detail.startswith(SPREAD) for found in comparison.differences):
         remedy = "Give the script a fixed output folder."
@@ -142,13 +142,22 @@ def file_finding(kind: Disturbance, comparison: Comparison, job: Trace) -> Findi
         remedy = f"If you need these files, use {TORCHRUN}."
     else:
         remedy = "Save with run.save, append to tables, and keep what you save in numbers, tensors, lists or dicts."
-    return Finding(kind, cause, remedy, comparison.differences)
+    return Finding(kind, cause, remedy, _earliest_first(comparison))
 
 
 def port_finding(message: str) -> Finding:
     """Return the finding for a worker's message about a mistake, whose first sentence is the cause."""
     cause, _, remedy = message.partition(". ")
     return Finding("port", f"{cause[0].upper()}{cause[1:]}.", f"{remedy}.")
+
+
+def _earliest_first(comparison: Comparison) -> list[Difference]:
+    """Return the differences by step, preceded by the first state that differs unless one of them is earlier."""
+    differences = sorted(comparison.differences, key=lambda found: found.step)
+    state = comparison.first_state
+    if state and all(state.step <= found.step for found in differences):
+        return [state, *differences]
+    return differences
 
 
 def _use_torchrun(job: Trace) -> str:

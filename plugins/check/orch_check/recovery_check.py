@@ -48,7 +48,7 @@ def _check_kill(rehearsal: Rehearsal, after: int) -> None:
     if any(step.position in later for step in successors_of_main(killed.traces).steps):
         report.mark(Stage.KILL, Status.VERIFIED, f"of the main worker, after step {after}")
         files = functools.partial(compare_files, rehearsal.calm.files, killed.files, report.steps)
-        _check_files(rehearsal, "kill", files)
+        _check_files(rehearsal, "kill", files, comparison)
     elif (early := failure_points.early_step(rehearsal.main)) < after:  # no worker joins an irregular last epoch
         _check_kill(rehearsal, early)
     else:
@@ -74,7 +74,7 @@ def _check_resume(rehearsal: Rehearsal) -> None:
     after = failure_points.stop_step(rehearsal.main, report.saved_after)
     resumed = rehearsal.run_disturbed("two workers, stopped and resumed", stop_after=after)
     report.stopped_after = len(resumed.traces.get(MAIN, Trace()).steps)
-    _check_training(rehearsal, "resume", rehearsal.calm.traces, _without_logs_of_stop(resumed))
+    comparison = _check_training(rehearsal, "resume", rehearsal.calm.traces, _without_logs_of_stop(resumed))
     if report.findings:
         return
     if resumed.stop_error and rehearsal.reaches_end:
@@ -89,7 +89,7 @@ def _check_resume(rehearsal: Rehearsal) -> None:
     if rehearsal.reaches_end:
         calm = rehearsal.calm.files
         files = functools.partial(compare_resumed_files, calm, resumed.files, report.steps, resumed.warnings)
-        _check_files(rehearsal, "resume", files)
+        _check_files(rehearsal, "resume", files, comparison)
 
 
 def _without_logs_of_stop(job: Outcome) -> Outcome:
@@ -125,7 +125,12 @@ def _check_training(
     return comparison
 
 
-def _check_files(rehearsal: Rehearsal, kind: Disturbance, compared: Callable[[Files], compare.Comparison]) -> None:
+def _check_files(
+    rehearsal: Rehearsal,
+    kind: Disturbance,
+    compared: Callable[[Files], compare.Comparison],
+    training: compare.Comparison,
+) -> None:
     """Report a finding if a disturbed job's files differ. `compared` takes the files of a second undisturbed job."""
     report = rehearsal.report
     comparison = compared(rehearsal.calm.files)
@@ -136,6 +141,7 @@ def _check_files(rehearsal: Rehearsal, kind: Disturbance, compared: Callable[[Fi
         comparison = compared(rehearsal.calm_again.files)
     report.add_notes(comparison.not_compared)
     if comparison.differences:
+        comparison.first_state = training.first_state  # a buffer may show only in a saved model
         report.add_finding(Stage(kind), findings.file_finding(kind, comparison, rehearsal.main))
         report.mark(Stage.FILES, Status.FAILED, f"they differ after the {kind}")
     elif comparison.not_compared and rehearsal.reaches_end:

@@ -4,6 +4,7 @@ A process appends one JSON object per line to a file that is named after it. Ste
 """
 
 import json
+from array import array
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -72,6 +73,8 @@ class Step:
     samples: int | None = None  # in all steps so far, if orch reads the data
     batches: list[int] = field(default_factory=list)  # otherwise, the sizes of the batches read for this step
     has_computed: bool = True  # this worker has computed a part of the gradient
+    labels: Sequence[str] = ()  # of the parts of a worker's state, in the order in which a step uses them
+    checksums: Sequence[int] = ()  # one for each label; unlike the sketches, they are never summed
 
     def summed(self) -> Step:
         """Return this step with one sketch for all parameters, which keeps the trace of a long run small."""
@@ -98,6 +101,7 @@ class Trace:
     held_at: Position | None = None  # where the probe holds the script; None if it does not
     warnings: list[str] = field(default_factory=list)  # of a job that is held, and therefore writes no summary
     ranks: int = 1  # the size of a reference run's process group
+    label_lists: list[list[str]] = field(default_factory=list)  # are written once, and steps refer to them by index
 
     def first(self, steps: int) -> Trace:
         """Return this trace as if the probe had held the script after `steps` steps."""
@@ -147,7 +151,11 @@ def _add(trace: Trace, record: dict[str, Any]) -> None:
     match record:
         case {"position": [made, earlier]}:
             record["position"] = (made, earlier)
+            record["labels"] = trace.label_lists[record["labels"]]
+            record["checksums"] = array("I", record["checksums"])
             trace.steps.append(Step(**record))
+        case {"label_list": labels}:
+            trace.label_lists.append(labels)
         case {"logged": values} if trace.steps:
             trace.steps[-1].logged.update(values)
         case {"fact": name}:

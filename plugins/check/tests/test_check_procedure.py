@@ -165,6 +165,29 @@ def test_a_fault_is_found_and_a_framework_script_gets_no_remedy_of_the_training_
     assert "run." not in shown["findings"][0]["remedy"]
 
 
+LABELS = ["the optimizer's momentum in group 0", "the buffer scale", "the gradient of w", "the parameter w"]
+
+
+@pytest.mark.parametrize("run", ["kill", "resume"])
+@pytest.mark.parametrize(
+    ("checksums", "effect", "first"),
+    [
+        ([1, 0, 0, 1], with_steps(25, weights=[[0.0]]), (LABELS[0], 25)),
+        ([0, 1, 0, 0], with_steps(27, gradients=[[2.0]]), (LABELS[1], 25)),
+        ([0, 1, 0, 0], with_outcome(files={}), (LABELS[1], 25)),
+        ([0, 0, 0, 1], with_steps(25, weights=[[0.0]]), (LABELS[3], 25)),
+        ([0, 0, 1, 1], with_steps(24, logged={"loss (run.log)": 2.0}), ("loss (run.log)", 24)),
+    ],
+)
+def test_a_finding_begins_with_the_state_that_differs_first(run, checksums, effect, first):
+    usual = with_steps(1, labels=LABELS, checksums=[0, 0, 0, 0])
+    changed = with_steps(25, checksums=checksums)
+    shown = check(calm=usual, **{run: lambda job: effect(changed(usual(job)))})
+    (finding,) = shown["findings"]
+    assert (finding["differences"][0]["quantity"], finding["differences"][0]["step"]) == first
+    assert shown["text"].splitlines()[1].startswith(f"  step {first[1]}, {first[0]}: ")
+
+
 @pytest.mark.parametrize("run", ["plain", "calm", "kill", "resume"])
 def test_a_write_that_the_sandbox_refuses_in_any_run_is_no_finding(run):
     def refuse(outcome):

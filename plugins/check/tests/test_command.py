@@ -114,7 +114,17 @@ def test_a_contrastive_loss_and_a_lost_iterator_are_found_and_only_the_first_can
     kill, shards = report["findings"]
     assert (kill["accepted"], shards["accepted"]) == (False, True)
     assert min(difference["step"] for difference in kill["differences"]) > report["killed_after"] == 4
+    assert kill["differences"][0]["quantity"] == "the gradient of 0.weight"
     assert "contrastive" in shards["cause"]
+
+
+@pytest.mark.live
+@pytest.mark.thorough
+def test_a_late_difference_is_traced_to_the_optimizer_setting_that_causes_it(check):
+    report = check("--steps", "24", ACCEPT, LOOP, "betas", "batch-norm")
+    first = report["findings"][0]["differences"][0]
+    assert (report["findings"][0]["kind"], first["quantity"]) == ("resume", "the optimizer's betas in group 0")
+    assert first["step"] > report["stopped_after"] > 10
 
 
 @pytest.mark.live

@@ -132,6 +132,12 @@ def test_weights_differ_although_the_gradients_do_not():
     assert found(compare_shards(trace(), trace(moved=2.0), TOLERANCE)) == {"weights": 1}
 
 
+def test_the_parameter_whose_weights_differ_most_is_named():
+    one, other = (Trace([Step((1, 0), ["a", "b"], [[1.0]] * 2, [[1.0], [b]], [[0.0]] * 2)]) for b in (1.0, 2.0))
+    (difference,) = compare_shards(one, other, TOLERANCE).differences
+    assert difference.detail.endswith("most in b")
+
+
 def jump(size, at=4, **options):
     return trace(lambda step: size * (step >= at), **options)
 

@@ -3,6 +3,7 @@
 import json
 import os
 import weakref
+import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import fields
@@ -44,6 +45,7 @@ class Recorder:
         self._batch_sizes = BatchSizes()
         self._steps_at: Counter[int] = Counter()  # by the job's step
         self._facts: set[str] = set()
+        self._label_lists: list[list[str]] = []
         self._initial: weakref.WeakKeyDictionary[Any, list[Sketch]] = weakref.WeakKeyDictionary()
 
     @property
@@ -96,7 +98,7 @@ class Recorder:
         if not runtime.has_own_loop():
             self.note(FRAMEWORK)
         step = self._step_of(optimizer)
-        self._write(**{field.name: getattr(step, field.name) for field in fields(step)})
+        self._write_step(step, _checksums(optimizer, step) if runtime.is_worker() else {})
         self.log("optimizer", {f"lr of group {at}": group.get("lr") for at, group in enumerate(optimizer.param_groups)})
         self.log("run.log", runtime.step_means())
         self.steps += 1
@@ -132,7 +134,7 @@ class Recorder:
         parameters = _parameters(optimizer)
         names = runtime.parameter_names()
         batches = self._batch_sizes.take()
-        step = Step(
+        return Step(
             position=self.position,
             names=[names.get(id(parameter), f"parameter {index}") for index, parameter in enumerate(parameters)],
             gradients=[sketch(parameter.grad) for parameter in parameters],
@@ -143,7 +145,16 @@ class Recorder:
             batches=[] if runtime.has_run() else batches,
             has_computed=self._has_computed,
         )
-        return step if self.steps < self._instructions.detailed_steps else step.summed()
+
+    def _write_step(self, step: Step, checksums: Mapping[str, int]) -> None:
+        labels = [*checksums]
+        if labels not in self._label_lists:
+            self._label_lists.append(labels)
+            self._write(label_list=labels)
+        if self.steps >= self._instructions.detailed_steps:
+            step = step.summed()
+        record = {field.name: getattr(step, field.name) for field in fields(step)}
+        self._write(**record | {"labels": self._label_lists.index(labels), "checksums": [*checksums.values()]})
 
     def _note_precision(self, parameters: list[Any]) -> None:
         import torch
@@ -185,6 +196,22 @@ def _add_reason(error: Exception, target: object) -> None:
                 os.unlink(target)
     except OSError as reason:
         error.add_note(str(reason))
+
+
+def _checksums(optimizer: Any, step: Step) -> dict[str, int]:
+    """Return a checksum for each part of a worker's state after `step`, with possible causes before their effects."""
+    from orch_check.probe.tensor_sketch import sketch
+    from orch_runtime.api.training import adapter_session
+
+    parts: dict[str, object] = {}
+    for index, group in enumerate(optimizer.param_groups):
+        for name in sorted(group.keys() - {"params"}):
+            values = group[name] if isinstance(group[name], tuple | list) else [group[name]]
+            parts[f"the optimizer's {name} in group {index}"] = [*map(_number, values)]
+    parts |= {f"the buffer {buffer.name}": sketch(buffer.tensor) for buffer in adapter_session().prepared.buffers}
+    parts |= {f"the gradient of {name}": found for name, found in zip(step.names, step.gradients, strict=True)}
+    parts |= {f"the parameter {name}": found for name, found in zip(step.names, step.weights, strict=True)}
+    return {label: zlib.crc32(repr(numbers).encode()) for label, numbers in parts.items()}
 
 
 def _parameters(optimizer: Any) -> list[Any]:

@@ -43,6 +43,8 @@ for _ in run.epochs(1 if has("short") else 5, loss_per_shard=has("contrastive"))
             model[0].weight.grad += 0.01 * torch.from_numpy(private.standard_normal((16, 8))).float()
         optimizer.step()
         count = next(numbers) if has("iterator") else count + 1
+        if has("betas") and run.step >= 17:  # the kill precedes the first item, and the stop follows it
+            optimizer.param_groups[0]["betas"] = (1 - 1 / (next(numbers) + 1), 0.999)
         if has("saves") and run.step >= 5:
             run.save(f"step-{run.step}.pt", [model.state_dict(), optimizer.state_dict(), time.time()])
             if has("main-only") and run.is_main:
