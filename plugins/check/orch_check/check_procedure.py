@@ -17,10 +17,9 @@ from orch_check import compare, failure_points, findings
 from orch_check.recovery_check import check_recovery
 from orch_check.reference_check import check_against_reference
 from orch_check.rehearsal import Options, Rehearsal, Runner
-from orch_check.report import NOT_CHECKED, PASSED, Error, Report
+from orch_check.report import NOT_CHECKED, PASSED, STAGE_TITLES, Error, Report, Stage, Status
 from orch_check.run_errors import FEWEST_STEPS, NETWORK_ERROR, job_error, reference_error
 from orch_check.sandboxed_run import Outcome, SandboxError
-from orch_check.stages import TITLES, Stage, Status
 from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, PLAIN, RATE, SAVED, Trace
 
 
@@ -33,7 +32,7 @@ def perform(runner: Runner) -> Report:
         report.error = Error(NOT_CHECKED, str(error), error.output)
     missing = [stage for stage in report.not_reached if stage in _required_stages(runner.options)]
     if missing and report.exit_code == PASSED:
-        titles = " and ".join(TITLES[stage] for stage in missing)
+        titles = " and ".join(STAGE_TITLES[stage] for stage in missing)
         report.error = Error(NOT_CHECKED, f"Incomplete: the check has not reached {titles}. The table has the remedy.")
     return report
 

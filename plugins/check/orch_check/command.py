@@ -1,6 +1,7 @@
 """The command line of `orch check`."""
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -8,8 +9,8 @@ import click
 from orch_check import check_procedure, findings, report, sandboxed_run
 from orch_check.isolation import isolation_options, sandbox_in_scratch
 from orch_check.rehearsal import Options, Runner
-from orch_check.sync_strategy import may_compress
 from orch_core import plugins
+from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.api.cli import ProgressLine, unwrap
@@ -147,6 +148,18 @@ def command(
             progress.line.clear()
     click.echo(report.as_json(result) if as_json else report.as_text(result))
     return result.exit_code
+
+
+def may_compress(name: str | None, options: Sequence[str]) -> bool:
+    """Return whether the strategy of `--sync` and `--sync-opt` may compute anything but the mean in full precision."""
+    if not name and not options:
+        return False  # creating the default strategy would only cost the import of torch
+    pairs = {key: value for key, _, value in (option.partition("=") for option in options)}
+    try:
+        strategy = plugins.installed().make_sync(name or JobSpec(JobName("")).sync, pairs)
+    except OrchError:
+        return True  # the check's first job fails for the same reason, and its report says why
+    return not strategy.is_mean or strategy.adds_bfloat16
 
 
 def _require_plugins(script: str, sync: str | None) -> None:

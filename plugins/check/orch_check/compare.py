@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from orch_check.trace_files import (
     ADAPTIVE_RATE,
     ALL_PARAMETERS,
+    FIRST_STEPS,
     MAIN,
     RATE,
     Sketch,
@@ -22,7 +23,6 @@ from orch_check.trace_files import (
     slot_of,
     successors_of_main,
 )
-from orch_check.training_length import FIRST_STEPS
 
 GRADIENTS = "gradients"
 WEIGHTS = "weights"

@@ -8,10 +8,9 @@ from orch_check import compare, failure_points, findings
 from orch_check.compare_files import compare_files, compare_resumed_files
 from orch_check.findings import Disturbance
 from orch_check.rehearsal import Rehearsal
-from orch_check.report import NOT_CHECKED, Error
+from orch_check.report import NOT_CHECKED, Error, Stage, Status
 from orch_check.run_errors import job_error
 from orch_check.sandboxed_run import Outcome
-from orch_check.stages import Stage, Status
 from orch_check.trace_files import ACCELERATED, MAIN, RATE, RESUMED, Trace, successors_of_main
 from orch_check.written_files import Files
 

@@ -8,10 +8,9 @@ from orch_check import compare, findings
 from orch_check.compare_files import compare_with_reference
 from orch_check.compare_schedule import can_compare_samples, compare_schedule
 from orch_check.rehearsal import Rehearsal
-from orch_check.report import NOT_CHECKED, Error
+from orch_check.report import NOT_CHECKED, Error, Stage, Status
 from orch_check.run_errors import job_error, reference_error
 from orch_check.sandboxed_run import Outcome
-from orch_check.stages import Stage, Status
 from orch_check.trace_files import ADAPTIVE_RATE, MAIN, OF_ONE_RANK, PLAIN, Trace
 
 WEIGHT_SCALES = (1.001, 0.999, 1.002)  # several, because a repeated run may meet a tie of its own

@@ -9,8 +9,7 @@ from typing import Any
 from orch_check import compare, sandboxed_run
 from orch_check.report import Report
 from orch_check.sandboxed_run import Outcome, Setup
-from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, PLAIN, Trace
-from orch_check.training_length import FIRST_STEPS
+from orch_check.trace_files import ENDED_EARLY, FIRST_STEPS, HELD_AT_END, MAIN, PLAIN, Trace
 
 Progress = Callable[[str, int], None]  # the name of a run, and the number of steps that it has made
 

@@ -5,20 +5,61 @@ import math
 import textwrap
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from typing import Any, Literal
 
-from orch_check import stages
 from orch_check.findings import TITLES, Finding
-from orch_check.stages import Stage, StageResult, Status
 
 PASSED = 0
 FINDINGS = 1
 NOT_CHECKED = 2
 SCRIPT_FAILS = 3
 HIDDEN = "the results of the reference run, because the accepted finding hides any other difference from them"
-SKIPPED = StageResult(Status.NOT_REACHED, "solve the reported problem first")
 SHOWN_DIFFERENCES = 5
 WIDTH = 110
+
+
+class Stage(StrEnum):
+    """A stage of a job's life that a check rehearses, which is a row of its verdict."""
+
+    VALUES = "values"
+    SCHEDULE = "schedule"
+    EPOCH = "epoch"
+    KILL = "kill"
+    RESUME = "resume"
+    SAVE = "save"
+    END = "end"
+    FILES = "files"
+
+
+class Status(StrEnum):
+    VERIFIED = "verified"
+    FAILED = "failed"
+    ACCEPTED = "accepted"
+    NOT_COMPARED = "not_compared"  # the runs were made, but random numbers or rounding hide any difference
+    NOT_REACHED = "not_reached"
+    NOT_NEEDED = "not_needed"  # the whole script has run, and has no such stage
+
+
+STAGE_TITLES = {
+    Stage.VALUES: "gradients and weights",
+    Stage.SCHEDULE: "steps, samples and rates",
+    Stage.EPOCH: "the end of an epoch",
+    Stage.KILL: "a kill",
+    Stage.RESUME: "a stop and a resume",
+    Stage.SAVE: "a failure after a save",
+    Stage.END: "the script's end",
+    Stage.FILES: "the script's files",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StageResult:
+    status: Status
+    detail: str = ""
+
+
+SKIPPED = StageResult(Status.NOT_REACHED, "solve the reported problem first")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +115,7 @@ class Report:
     @property
     def gaps(self) -> list[str]:
         """What the check could not establish about training, each with its reason."""
-        unreached = [f"{stages.TITLES[stage]}, not reached: {self.stages[stage].detail}" for stage in self.not_reached]
+        unreached = [f"{STAGE_TITLES[stage]}, not reached: {self.stages[stage].detail}" for stage in self.not_reached]
         return [*self.comparison_gaps, *unreached]
 
     @property
@@ -135,7 +176,7 @@ def as_text(report: Report) -> str:
 
 
 def _table(report: Report) -> str:
-    rows = [(stages.TITLES[stage], row.status.replace("_", " "), row.detail) for stage, row in report.stages.items()]
+    rows = [(STAGE_TITLES[stage], row.status.replace("_", " "), row.detail) for stage, row in report.stages.items()]
     rows.append(("workers with work", f"{report.workers_with_work} of 2", ""))
     lines = []
     for title, status, detail in rows:

@@ -10,8 +10,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from orch_check.training_length import FIRST_STEPS
-
 VARIABLE = "ORCH_CHECK"  # holds the Instructions as JSON, and marks every process of a run
 FIRST_PID = "ORCH_CHECK_PID"  # holds the id of the process with which the run has begun
 PLAIN = "plain"  # the name of the reference run's process, or of its rank 0
@@ -20,6 +18,7 @@ RESUMED = ".resumed"  # ends the names of the workers of a resumed job
 STOP_REQUEST = "stop-request"  # the file with which the main worker asks for `orch stop`
 RATE = "(optimizer)"  # ends the names of learning rates among the logged values
 ALL_PARAMETERS = "all parameters"
+FIRST_STEPS = 10  # are always compared with the reference run, parameter by parameter
 
 # Facts about a process.
 SAVED = "saved"  # the script has saved tensors, after its first step

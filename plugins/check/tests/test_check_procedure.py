@@ -5,7 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from orch_check import check_procedure, report, training_length
+from orch_check import check_procedure, report
+from orch_check.probe import interventions
 from orch_check.rehearsal import Options
 from orch_check.sandboxed_run import Outcome, SandboxError, Setup
 from orch_check.trace_files import ENDED_EARLY, FRAMEWORK, HELD_AT_END, Step, Trace
@@ -268,4 +269,4 @@ def test_warnings_and_idle_workers_are_reported_but_do_not_fail():
     [(9, 900, False), (10, 120, True), (99, 100, False), (100, 20, True), (520, 1, True)],
 )
 def test_a_training_is_long_by_its_steps_and_its_time(steps, seconds, is_long):
-    assert training_length.is_enough(steps, seconds) == is_long
+    assert interventions.is_long(steps, seconds) == is_long

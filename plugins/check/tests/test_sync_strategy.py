@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_check.sync_strategy import may_compress
+from orch_check.command import may_compress
 from orch_sync_allreduce.strategy import AllReduce
 
 

@@ -7,11 +7,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-from orch_check import training_length
 from orch_check.probe import reference_ranks
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.probe.training_end import TrainingEnd
-from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, STOP_REQUEST, Instructions, Position
+from orch_check.trace_files import ENDED_EARLY, FIRST_STEPS, HELD_AT_END, MAIN, STOP_REQUEST, Instructions, Position
 from orch_runtime.api import probe as runtime
 from orch_runtime.api.patches import Patch
 
@@ -22,6 +21,10 @@ PATCH = Patch(
 
 STEPS_AFTER_END = 8  # the last batch may have further optimizers; after more steps, the script has ignored the end
 POLL_S = 0.02
+
+#: A training is long once it has both the steps and the seconds of one of these pairs. The last pair includes the
+#: Trainer's first save, which by default follows step 500.
+LIMITS = ((FIRST_STEPS, 120.0), (100, 20.0), (520, 0.0))
 
 
 class Interventions:
@@ -75,7 +78,7 @@ class Interventions:
         if not instructions.chooses_length:
             return steps == instructions.end_after or _has_reached(position, instructions.end_at)
         self._first_step_at = self._first_step_at or time.monotonic()
-        return reference_ranks.from_rank_zero(training_length.is_enough(steps, time.monotonic() - self._first_step_at))
+        return reference_ranks.from_rank_zero(is_long(steps, time.monotonic() - self._first_step_at))
 
     def _end_training(self) -> None:
         """End training with this step if the loop offers that, and otherwise hold the script before its next step."""
@@ -108,6 +111,11 @@ class Interventions:
     def _hold(self) -> None:
         self._recorder.note_hold()
         threading.Event().wait()  # an exit would look like a failure to the other worker
+
+
+def is_long(steps: int, trained_s: float) -> bool:
+    """Return whether to end a training that has made `steps` optimizer steps in `trained_s` seconds."""
+    return any(steps >= least_steps and trained_s >= least_s for least_steps, least_s in LIMITS)
 
 
 def _has_reached(position: Position, limit: Position | None) -> bool:

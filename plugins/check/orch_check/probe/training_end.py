@@ -4,12 +4,15 @@ orch's own loops, the Trainer and Lightning can be ended early, and announce the
 it has to be held as soon as it leaves a DataLoader, because that may have been its last epoch.
 """
 
+import dis
+import sys
+import traceback
 import weakref
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from orch_check.probe.imports import IMPORTS, LIGHTNING_LOGGING, after_import, after_lightning_import
-from orch_check.probe.next_line import call_at_next_line
 from orch_runtime.api import probe as runtime
 from orch_runtime.api.patches import Patch
 
@@ -19,8 +22,11 @@ PATCH = Patch(
     "lightning.Trainer.fit_loop.{on_advance_start,on_run_end}",
     "accelerate.Accelerator.end_training",
     "torch.utils.data.DataLoader.__iter__",
+    "sys.settrace",
     reason="Under orch check, ends a long training early, or keeps the code after training from running.",
 )
+
+OWN_MODULES = ("orch_", "runpy")  # they also continue after the script has failed
 
 
 class TrainingEnd:
@@ -59,7 +65,7 @@ class TrainingEnd:
         def leave_loader(steps_before: int) -> None:
             announces_end = self._has_trainer or runtime.has_run()
             if count_steps() > steps_before and not announces_end:
-                call_at_next_line(hold)
+                _call_at_next_line(hold)
 
         def iterate(original: Callable[..., Any], loader: Any) -> Any:
             iterator = original(loader)
@@ -68,7 +74,7 @@ class TrainingEnd:
                 weakref.finalize(iterator, leave_loader, count_steps()).atexit = False
             return iterator
 
-        runtime.report_training_end(IMPORTS, hold, lambda: call_at_next_line(hold))
+        runtime.report_training_end(IMPORTS, hold, lambda: _call_at_next_line(hold))
         after_import("transformers.trainer_callback", lambda module: before(module.CallbackHandler, "on_train_end"))
         after_lightning_import("loops.fit_loop", lambda module: before(module._FitLoop, "on_run_end"))
         after_import("accelerate.accelerator", lambda module: before(module.Accelerator, "end_training"))
@@ -101,3 +107,21 @@ class TrainingEnd:
             trainer.fit_loop.min_epochs = 0
             trainer.fit_loop.epoch_loop.min_steps = None
             trainer.should_stop = True  # unlike `max_steps`, this causes a validation, on which saves may depend
+
+
+def _call_at_next_line(callback: Callable[[], None]) -> None:
+    """Call `callback` before the next line of any running function, outside of exception handlers.
+
+    When a script leaves a loop, the loop's iterator cannot tell a `break` from an exception. The next line can.
+    """
+
+    def trace(frame: FrameType, event: str, _: Any) -> Any:
+        enters_handler = dis.opname[frame.f_code.co_code[frame.f_lasti]] == "PUSH_EXC_INFO"
+        if event == "line" and not enters_handler and sys.exception() is None:
+            callback()
+        return trace
+
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if not getattr(frame.f_globals.get("__spec__"), "name", "").startswith(OWN_MODULES):
+            frame.f_trace = trace
+    PATCH.hook(sys.settrace, lambda *_: None)  # activates `f_trace`, and traces no new calls
