@@ -965,6 +965,18 @@ def test_repeated_rows_are_removed_from_a_log_that_another_workers_setup_has_jus
     assert read("log") == "0\n"
 
 
+def test_a_setup_that_ends_before_its_loop_leaves_no_second_header(job):
+    with job.worker():
+        append("log", "header\n")
+        job.reach(0)
+        append("log", "0\n")
+        job.reach(1)
+    job.start_again(resumes=True)
+    with pytest.raises(Restarted), job.worker():
+        append("log", "header\n")
+    assert (read("log"), job.warnings) == ("header\n0\n", [])
+
+
 def test_a_status_file_that_is_rewritten_in_place_is_not_taken_for_a_log_with_repeated_rows(job):
     with job.worker(is_adapted=False), open("status", "w") as status:
         for step in range(8, 12):

@@ -144,6 +144,13 @@ class LogMarks:
         self._write(path, base.point if was_here else max(base.point, earlier.point), size_of(path), is_open=False)
         return True
 
+    def drop_repeated_headers(self) -> None:
+        """Remove the headers that this process's set-up has appended again, because it ends before its loop."""
+        self._writers.find()
+        self._writers.flush()
+        for path, at_start in self._at_start.items():
+            self._drop_repeated_header(path, at_start.st_size)
+
     def _drop_repeated_top(self, path: str, earlier: Reached) -> None:
         """Remove what the top of the epoch has appended on this worker's way to the middle of that epoch."""
         size = (self._sizes_at_loop or {}).get(path)

@@ -199,6 +199,7 @@ class ScriptOutputs:
             return
         if self._is_in_setup:
             self._setup.end()
+            self._logs.drop_repeated_headers()
             self._setup.report_appends({})
         else:
             self._flush()
