@@ -340,6 +340,21 @@ def equal_local_shards(run):
     train(run, model, optimizer)
 
 
+def totals_without_placeholders(run):
+    model, optimizer = sharded(run)
+    seen = tested = 0
+    for _ in run.epochs(1):
+        for x, y in run.loader(DATA, BATCH):
+            seen += len(x)
+            error(model, x, y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        for x, y in run.evaluate(DATA, BATCH + 1):
+            error(model, x, y)
+            tested += len(x)
+        assert (run.sum(seen), run.sum(tested)) == (SAMPLES, SAMPLES)
+
+
 def not_initialized(run):
     model = fully_shard(network().to("meta"), mesh=run.mesh()["dp"])
     model.to_empty(device="cpu")[0].reset_parameters()

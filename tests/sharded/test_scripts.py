@@ -43,6 +43,7 @@ def test_a_workers_processes_split_a_shard_without_overlap_and_each_loads_at_lea
         thorough("tensor_parallelism", 2),
         ("tensor_parallelism", 4),
         ("weighed", 3),
+        ("totals_without_placeholders", 3),
         ("several_backward_calls", 2),
         ("two_stages", 2),
         thorough("prefetched", 2),

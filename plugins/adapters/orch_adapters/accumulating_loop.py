@@ -35,7 +35,10 @@ SLOW = "gradients are exchanged after every batch, and not once per optimizer st
 EVERY_BATCH = "give Accelerate GradientAccumulationPlugin(num_steps=..., sync_each_batch=True), and resume"
 OTHER_LOSS = "a batch gives another loss when it is computed again later in its optimizer step"
 BREAKS = "the script leaves its loop within an optimizer step"
-LOST_SUMS = "the job had ended within an optimizer step, whose first gradients are lost, so the weights may differ"
+LOST_SUMS = (
+    "the job had ended within an optimizer step, whose first gradients are not in its last checkpoint: give "
+    "--resume-from an earlier one"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +124,7 @@ class Window:
         """
         session = self._session
         if self._has_lost_sums and session.is_in_step:
-            session.warn(LOST_SUMS)
+            session.refuse(LOST_SUMS)
         if not self.steps:
             return
         shown = self._outside = session.take_gradients()

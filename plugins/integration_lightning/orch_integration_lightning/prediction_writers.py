@@ -39,9 +39,9 @@ def _leave_to_main(writer: str, processes: int) -> None:
                 "read the files that exist, and do not expect one for each rank"
             )
     elif session.is_in_setup or session.is_training:
-        session.warn(
-            f"trainer.predict() runs before training has ended, so {writer} writes all samples on every worker: use "
-            "only the output of rank 0"
+        session.refuse(
+            f"trainer.predict() runs before training has ended, so {writer} would write all samples on every worker: "
+            "call it under `if trainer.is_global_zero:` or after fit(), or use `orch torchrun`"
         )
     else:
         print(f"orch: this worker ends here, so that only the main worker's {writer} writes", file=sys.stderr)

@@ -36,6 +36,13 @@ def test_a_row_that_the_main_worker_has_written_just_before_its_death_is_not_wri
     assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, ASKS="decorator"))
 
 
+@pytest.mark.thorough
+def test_predictions_that_every_worker_would_write_before_training_are_refused(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, ASKS="decorator", PREDICTS_FIRST="1")
+    assert ended.code, ended.output
+    assert "Writer would write all samples on every worker" in ended.summary["failure"]["message"]
+
+
 @pytest.mark.parametrize("asks", ["trainer", "variable"])
 def test_validation_is_not_split_among_workers_if_a_helper_of_the_step_checks_the_rank(tmp_path, asks):
     ended = run_project(tmp_path, SCRIPT, ASKS=asks)

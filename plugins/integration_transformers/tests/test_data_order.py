@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_testing.live import run_job
 from tests.support.frameworks import on_orch, reference
 from tests.support.projects import run_project
 
@@ -38,3 +39,12 @@ def test_per_worker_batches_keep_their_order_at_a_resume(tmp_path):
     run_project(tmp_path, SCRIPT, options="--per-worker-batches", STOP_AT="5", **env)
     _, ended = on_orch(tmp_path, SCRIPT, options=[*options, "--resume"], env=env)
     assert ended.summary["weights_sha256"] == calm.summary["weights_sha256"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("shards", "is_whole"), [(2, False), (1, True)])
+def test_a_trainer_that_ends_before_a_divided_streams_last_samples_fails(tmp_path, shards, is_whole):
+    script = Path(__file__).parent / "scripts" / "unequal_stream.py"
+    ended = run_job(tmp_path, script, workers=1, shards=shards, options=["--coordinators", "1"])
+    assert (ended.code == 0, ended.summary["samples"] == 48) == (is_whole, is_whole), ended.output
+    assert is_whole or "before its last samples" in ended.summary["failure"]["message"]

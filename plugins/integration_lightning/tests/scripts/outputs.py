@@ -95,6 +95,8 @@ trainer = lightning.Trainer(
     log_every_n_steps=1,
     enable_progress_bar=False,
 )
+if os.environ.get("PREDICTS_FIRST"):
+    trainer.predict(model, loader)
 trainer.fit(model, loader, loader)
 trainer.predict(model, loader)
 assert len(torch.load(f"out/predictions_{trainer.global_rank}.pt")) == 64

@@ -77,19 +77,6 @@ def report_training_end(imports: ImportHooks, ended: Callable[[], None], left: C
     _call_before(imports, "orch_runtime.worker.loops.epoch_loop", "Epochs._leave_early", left)
 
 
-def report_end_on_main(imports: ImportHooks, report: Callable[[], None]) -> None:
-    """Call `report` if an adapter lets only the main worker run the script's code after training."""
-
-    def report_unless_all_continue() -> None:
-        from orch_runtime.worker.failures import refusals
-
-        if not refusals.calls_init():
-            report()
-
-    method = "AdapterSession.leave_end_to_main"
-    _call_before(imports, "orch_runtime.worker.script_api.adapter_session", method, report_unless_all_continue)
-
-
 def restrict_optimizer_reads(imports: ImportHooks) -> None:
     """Apply the rules for reading sharded optimizer state even on a worker that holds all of it, as one of two does."""
 

@@ -213,9 +213,7 @@ class WholeBatch:
         size = self._steps.cursor.size
         share = -(-size // self._parts)
         few = min(share, TRIAL_SAMPLES)
-        if (
-            not known.attempts
-        ):  # the job's start waits for this trial, so it costs one pass. Two larger ones follow
+        if not known.attempts:  # the job's start waits for this trial, so it costs one pass. Two larger ones follow
             few = min(few, max(share // 2, FIRST_TRIAL_SAMPLES))
         cause = ""
         for count, halves in ((max(2, few), False), (min(size, 2 * share), True)):
