@@ -653,8 +653,6 @@ class ClusterState:
         events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends, **fields))[-EVENTS_KEPT:]
         return replace(self, events=events, events_total=self.events_total + 1)
 
-    told = with_event  # the former name, which released plugins call
-
     def with_events(self, events: Sequence[Event]) -> ClusterState:
         """Return a copy of the cluster state with several events appended. The events must not contain stacks."""
         if not events:

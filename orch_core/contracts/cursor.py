@@ -176,14 +176,3 @@ def with_resharding(cuts: Reshardings, step: int, shards: int) -> Reshardings:
 def format_shards(cuts: Reshardings) -> str:
     """Format a history of shard counts as ``--shards`` accepts it, such as ``3,5@120``."""
     return ",".join(f"{shards}@{step}" if step else str(shards) for step, shards in cuts)
-
-
-# Former names, for programs that were written against them.
-Cut = Resharding
-Cuts = Reshardings
-NO_CUT = NO_RESHARDING
-read_cuts = parse_reshardings
-EVALUATION = ExchangeKind.EVALUATION.value
-UPDATE = ExchangeKind.UPDATE.value
-GATHERING = ExchangeKind.GATHERING.value
-SURVEY = ExchangeKind.SURVEY.value

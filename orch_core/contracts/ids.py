@@ -85,7 +85,5 @@ def worker_order(worker: WorkerId) -> tuple[int, int]:
     return int(slot[1:]) + _SERVER_SORT_OFFSET * is_server(slot), incarnation
 
 
-# Former names, which released plugins import.
-PlaceId = SlotId
-Made = GlobalStep
+# A former name, which the public API lists.
 place_and_life = slot_and_incarnation

@@ -56,11 +56,6 @@ def aio_channel(address: str, token: str) -> grpc.aio.Channel:
     return grpc.aio.secure_channel(address, _credentials(token), options=_client_options(address))
 
 
-def is_plaintext_server_error(error: grpc.RpcError) -> bool:
-    """Return whether a call has failed because the server does not use TLS. gRPC has no status code for that."""
-    return "WRONG_VERSION_NUMBER" in str(error)
-
-
 def is_wrong_token_error(error: grpc.RpcError) -> bool:
     """Return whether a call has failed because the server's certificate is not derived from the caller's token."""
     return "CERTIFICATE_VERIFY_FAILED" in str(error)

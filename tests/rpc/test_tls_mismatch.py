@@ -8,9 +8,7 @@ import asyncio
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network.calls import serve
 from orch_runtime.coordinator import service
-from orch_runtime.rpc import client
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 from orch_testing.polling import await_until
@@ -72,19 +70,5 @@ def test_a_client_whose_tls_setting_differs_from_the_coordinators_finds_no_leade
                 async with LeaderStream(plane.addresses, TOKEN, "a", TOKEN) as fitting:
                     await await_until(lambda: fitting.leader is not None)
                 assert misfit.leader is None
-
-    asyncio.run(scenario())
-
-
-def test_a_coordinator_without_tls_is_reported_as_running_an_earlier_release() -> None:
-    async def scenario() -> None:
-        server, port = await serve("127.0.0.1:0", lambda _: None)
-        try:
-            with pytest.raises(ConfigurationError, match="earlier release"):
-                await check_tls_mode([f"127.0.0.1:{port}"], TOKEN, TOKEN, "b")
-            with pytest.raises(ConfigurationError, match="earlier release"):
-                await asyncio.to_thread(client.inspect, [f"127.0.0.1:{port}"], TOKEN, timeout_s=60)
-        finally:
-            await server.stop(0)
 
     asyncio.run(scenario())

@@ -27,7 +27,6 @@ from orch_runtime.rpc.v1 import control_pb2_grpc
 RENEW_S = 2.0
 ANSWER_S = 2.0
 NEW_RUN = "the job was started again: end this dashboard and start another one to see the new run"
-OLD_JOB = "this job runs an earlier release of orch, which sends telemetry only if it was started with --dashboard"
 
 
 def receiving_host(job: JobFile) -> str:
@@ -96,9 +95,7 @@ class _Renewal:
             attach = control_pb2_grpc.CoordinatorStub(self._channels[address]).AttachDashboard
             replies[address] = attach.future(self._request, ANSWER_S, wire.metadata(job.token, "dashboard", ""))
         for reply in replies.values():
-            if reply.code() is grpc.StatusCode.UNIMPLEMENTED:
-                self._warn_once(OLD_JOB)
-            elif reply.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
+            if reply.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 self._warn_once(reply.details())
         self._keep_channels({address for address, reply in replies.items() if reply.code() is grpc.StatusCode.OK})
 

@@ -12,11 +12,10 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_f
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
 from orch_core.network import links, round_trips
-from orch_core.network.calls import channel, is_plaintext_server_error, is_wrong_token_error
+from orch_core.network.calls import channel, is_wrong_token_error
 from orch_core.network.hosts import leaves_host
 from orch_core.timeouts import scaled, slack_s
 from orch_runtime.rpc import wire
-from orch_runtime.rpc.tls_mismatch import EARLIER_RELEASE
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 from orch_runtime.status_types import CoordinatorRow, StatusJson
@@ -260,7 +259,7 @@ def _refusal(address: str, error: grpc.RpcError) -> str:
     """
     if _code(error) is grpc.StatusCode.UNAUTHENTICATED or (is_wrong_token_error(error) and not leaves_host(address)):
         return "the coordinators refuse the token: use the job.json of the job that runs there"
-    return f"the coordinator at {address} {EARLIER_RELEASE}" if is_plaintext_server_error(error) else ""
+    return ""
 
 
 def _no_answer_error(

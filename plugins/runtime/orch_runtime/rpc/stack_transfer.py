@@ -5,7 +5,6 @@ import logging
 import grpc
 
 from orch_core.contracts import codec
-from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_core.network.calls import aio_channel
 from orch_runtime.messages.stacks import HostStacks
@@ -22,8 +21,7 @@ async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], boo
     """Ask the coordinator at the address `leader` to collect the thread stacks of all hosts.
 
     Return the stacks that have arrived, and a flag that tells whether the call completed. The flag is False if, for
-    example, the coordinator lost its leadership. Raises ConfigurationError if the job runs on a release of orch that
-    cannot collect stacks.
+    example, the coordinator lost its leadership.
     """
     answers = []
     has_led = True
@@ -34,9 +32,7 @@ async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], boo
             )
             async for answer in call:
                 answers.append(answer.stacks)
-    except grpc.aio.AioRpcError as error:
-        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            raise ConfigurationError(f"job {job.job} runs on an older release, which cannot show stacks") from error
+    except grpc.aio.AioRpcError:
         has_led = False
     return [codec.decode(HostStacks, answer) for answer in answers], has_led
 

@@ -13,7 +13,7 @@ import grpc
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import round_trips
-from orch_core.network.calls import aio_channel, is_plaintext_server_error
+from orch_core.network.calls import aio_channel
 from orch_core.network.hosts import leaves_host
 from orch_core.timeouts import slack_s
 from orch_runtime.rpc import wire
@@ -21,7 +21,6 @@ from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 
 PROBE_S = 1.0
-EARLIER_RELEASE = "does not use TLS, so it runs an earlier release of orch: use that release until its job has ended"
 
 
 async def check_tls_mode(addresses: Sequence[str], token: str, tls_token: str, who: str) -> None:
@@ -52,8 +51,6 @@ async def _probe(address: str, token: str, tls_token: str, who: str) -> str:
             stub = control_pb2_grpc.CoordinatorStub(channel)
             await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=timeout_s)
     except grpc.aio.AioRpcError as error:
-        if is_plaintext_server_error(error):
-            return f"the coordinator at {address} {EARLIER_RELEASE}"
         if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
             if not leaves_host(address):
                 return f"{address} is for other hosts, too: use the address that is in its --replica"

@@ -134,7 +134,6 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_mo
     code = FAILED
     try:
         _leave_terminal(messages)
-        _forget_inherited_helper()
         job = replace(job, agent_pid=os.getpid())
         claimed.write(job)
         claimed.sign()
@@ -181,16 +180,6 @@ def _leave_terminal(messages: int) -> None:
     os.close(messages)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-
-
-def _forget_inherited_helper() -> None:
-    """Clear the Ray plugin's cached connection to its helper process, so that a forked agent starts its own helper.
-
-    Only old versions of the plugin, such as that of commit 566e0ff, need this. Newer ones release the connection in
-    `Launcher.detach`.
-    """
-    if driver := sys.modules.get("orch_launch_ray.driver"):
-        driver.connected.cache_clear()
 
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
