@@ -13,7 +13,6 @@ from orch_core.version import __version__
 __all__ = ["Run", "__version__", "init", "mixed", "shuffled"]
 
 __getattr__ = forwarding.name
-forwarding.install()
 
 
 def __dir__() -> list[str]:

@@ -105,7 +105,8 @@ def test_the_import_rules_cover_every_plugin() -> None:
     assert packages == set(" | ".join(contracts["strangers"]["layers"]).split(" | "))
 
 
-def test_the_core_names_packages_split_off_from_it_only_in_the_module_that_forwards_old_imports() -> None:
+def test_the_core_names_packages_split_off_from_it_only_in_the_modules_that_forward_imports() -> None:
     pattern = re.compile(rf"\borch_({'|'.join(folder.name for folder in PLUGINS if folder.name in PARTS)})\b")
-    files = (Path(__file__).parents[1] / "orch_core").rglob("*.py")
-    assert [file.name for file in files if pattern.search(file.read_text())] == ["forwarding.py"]
+    core = Path(__file__).parents[1] / "orch_core"
+    naming = {file.relative_to(core).parts[0] for file in core.rglob("*.py") if pattern.search(file.read_text())}
+    assert naming == {"forwarding.py", "curves", "host_summary.py", "testing"}

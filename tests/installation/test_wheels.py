@@ -79,10 +79,9 @@ def test_wheels_hold_code_types_and_licence_and_nothing_else(wheels: list[Path])
 
 def test_no_module_in_a_wheel_imports_an_orch_module_that_no_wheel_contains(wheels: list[Path]) -> None:
     shipped, imported = set(), set()
-    forwarded = {f"orch_core/{name}.pyi" for name in ("curves/file_format", "curves/reader", "host_summary")}
     for wheel in map(zipfile.ZipFile, wheels):
         for name in wheel.namelist():
-            if name.endswith(".py") or name in forwarded:  # a forwarded module's stub names the target
+            if name.endswith(".py"):
                 shipped.add(name.rpartition(".")[0].removesuffix("/__init__").replace("/", "."))
                 for node in ast.walk(ast.parse(wheel.read(name))):
                     if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("orch_"):

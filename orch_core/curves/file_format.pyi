@@ -1,1 +1,0 @@
-from orch_runtime.curves.file_format import *  # noqa: F403

@@ -1,1 +1,0 @@
-from orch_runtime.curves.reader import *  # noqa: F403

@@ -1,1 +1,0 @@
-from orch_runtime.host_summary import *  # noqa: F403

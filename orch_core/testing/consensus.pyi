@@ -1,1 +1,0 @@
-from orch_testing.consensus import *  # noqa: F403

@@ -1,1 +1,0 @@
-from orch_testing.live import *  # noqa: F403

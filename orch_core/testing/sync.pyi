@@ -1,1 +1,0 @@
-from orch_testing.sync import *  # noqa: F403
