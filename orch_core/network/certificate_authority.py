@@ -8,8 +8,6 @@ Anyone who connects receives a certificate and could try tokens offline until on
 check a token that the user has chosen with :func:`is_random`.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import re

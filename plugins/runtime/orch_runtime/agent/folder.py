@@ -319,6 +319,11 @@ def is_unfinished(path: Path) -> bool:
         return False
 
 
+def may_run(path: Path) -> bool:
+    """Return whether a process holds the job folder `path`, or a job that was submitted from it may still run."""
+    return is_living(path) or is_unfinished(path)
+
+
 def is_unattended(path: Path) -> bool:
     """Return whether the job in the folder `path` has not ended, but has no agent on this host any more.
 

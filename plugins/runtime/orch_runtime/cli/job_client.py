@@ -45,7 +45,7 @@ def running(job: str | None) -> Path:
     if job is None:
         folder.refuse_several([folder.job_of(path) for path in folder.living(folder.home())])
     path = folder.find(folder.home(), job)
-    if _is_gone(path):
+    if not folder.may_run(path):
         raise ConfigurationError(f"job {path.name} is not running")
     if job_host.other(path) is not None:
         inspect(path)  # a container with its own host name may still reach it
@@ -67,7 +67,7 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     try:
         client.command(addresses, described.token, name, args, tls_token=described.tls_token)
     except Unreachable as error:
-        if _is_gone(path):
+        if not folder.may_run(path):
             raise ConfigurationError(f"job {path.name} no longer runs on this host: see `orch status`") from error
         if folder.is_unattended(submit_folder := folder.submitting_folder(path)):
             attach_command = resume_command.attaching(folder.read_description(submit_folder))
@@ -152,11 +152,6 @@ def coordinators(path: Path) -> list[str]:
     The IDs cannot always be read from disk, because a remote agent stores only the coordinators' addresses.
     """
     return [row["id"] for row in inspect(path).get("coordinators", ())]
-
-
-def _is_gone(path: Path) -> bool:
-    """Return whether no process holds the job folder `path`, and no job that was submitted from it may still run."""
-    return not folder.is_living(path) and not folder.is_unfinished(path)
 
 
 def _command_words() -> str:

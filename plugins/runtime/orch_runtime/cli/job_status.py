@@ -106,7 +106,7 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
     If none responds, for example because the job has ended or is starting, build the status from the job's files.
     """
     described = folder.read_description(path)
-    if folder.is_living(path) or folder.is_unfinished(path):
+    if folder.may_run(path):
         try:
             return job_client.inspect(path, inspect)
         except job_client.OnlyAgents as error:

@@ -35,7 +35,7 @@ def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> Upd
             update = None if status is None else status.get("update")
             if update is not None and update["id"] == update_id and not UpdateStage(update["stage"]).is_open:
                 return update
-            if status is None and not folder.is_living(path) and not folder.is_unfinished(path):
+            if status is None and not folder.may_run(path):
                 return _logged_outcome(path, update_id)
             if status is not None and not status["stale"]:
                 if update is None or update["id"] != update_id:

@@ -1,7 +1,5 @@
 """Foreground execution of an agent, with terminal output and a log file, for `orch run`, `agent` and `worker`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

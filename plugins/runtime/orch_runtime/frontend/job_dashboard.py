@@ -1,7 +1,5 @@
 """The dashboard that `orch run --dashboard` starts, and the OpenTelemetry variables that send telemetry to it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence

@@ -146,6 +146,12 @@ def redact(text: str) -> str:
     return current().redact(text)
 
 
+def revealed(values: Mapping[str, str]) -> dict[str, str]:
+    """Return `values` with the secrets that their references stand for. Raises MissingSecret."""
+    secrets = current()
+    return {key: secrets.reveal(value) for key, value in values.items()}
+
+
 def with_public_names[T](values: Mapping[str, T]) -> Mapping[str, T]:
     """Return the logged `values` without secrets in their names. Each name is searched only once."""
     if values.keys() <= _public_names:

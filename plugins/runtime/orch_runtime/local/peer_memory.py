@@ -23,6 +23,8 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from orch_runtime.local.syscalls import checked
+
 _PIECE = struct.Struct("=QQ")  # address and length, as the kernel's struct iovec has them
 _WORD = 8  # bytes
 MOST_PIECES = 1024  # the most buffers that the kernel copies in one call, including the seal
@@ -136,11 +138,7 @@ class Neighbour:
         """
         assert _copy is not None
         self._word.value = 0
-        size = _copy(self._pid, to, len(to) // _PIECE.size, source, len(source) // _PIECE.size, 0)
-        if size < 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number))
-        return int(size)
+        return checked(_copy(self._pid, to, len(to) // _PIECE.size, source, len(source) // _PIECE.size, 0))
 
     def shows(self, window: Window) -> bool:
         """Return whether the other process's memory is readable, and contains the test word that `window` describes."""

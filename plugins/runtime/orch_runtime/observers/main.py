@@ -17,7 +17,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.observer import JobEvent
 from orch_runtime.local import user_signals
-from orch_runtime.observers.settings import revealed
+from orch_runtime.local.known_secrets import revealed
 
 CLASSES = {event_type.__name__: event_type for event_type in get_args(JobEvent)}
 

@@ -8,8 +8,6 @@ other hosts receive them from the leader, in `ClusterState.observers`.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from orch_runtime.local import known_secrets
-
 STALL_AFTER_S = 600.0
 NOTIFY_VARIABLE = "ORCH_NOTIFY"
 
@@ -18,9 +16,3 @@ NOTIFY_VARIABLE = "ORCH_NOTIFY"
 class ObserverSettings:
     options: Mapping[str, Mapping[str, str]] = field(repr=False)  # by the plugin's name, with references to secrets
     stall_after_s: float = STALL_AFTER_S
-
-
-def revealed(options: Mapping[str, str]) -> dict[str, str]:
-    """Return one plugin's `options` with the secrets that their references stand for. Raises MissingSecret."""
-    secrets = known_secrets.current()
-    return {key: secrets.reveal(value) for key, value in options.items()}

@@ -6,7 +6,6 @@ lines. Carriage returns, unterminated lines, megabytes per second and binary out
 
 import errno
 import fcntl
-import logging
 import os
 import re
 import selectors
@@ -36,8 +35,6 @@ ESCAPES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b[\]PX^_][^\x07\x1b]*(?:\x07|\
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
 
 Show = Callable[[str, str], None]  # (worker's id, text of whole lines)
-
-logger = logging.getLogger(__name__)
 
 
 def clean(text: str) -> str:

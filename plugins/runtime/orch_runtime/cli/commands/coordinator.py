@@ -9,8 +9,6 @@ code 130. A process supervisor sees that code as a failure and restarts the coor
 from its Raft log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

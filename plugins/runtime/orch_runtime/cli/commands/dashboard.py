@@ -53,9 +53,7 @@ def command(job: str | None, plugin: str | None, port: int, host: str, url: str 
     if dashboard is None:
         return
     dashboard.show_all_jobs()
-    is_running = (
-        folder.is_living(path) or folder.is_unfinished(path) or folder.living_agents(path.parent, described.job)
-    )
+    is_running = folder.may_run(path) or folder.living_agents(path.parent, described.job)
     if is_running:
         dashboard.receive_at(receiving_host(described))
     signal.signal(signal.SIGTERM, signal.default_int_handler)

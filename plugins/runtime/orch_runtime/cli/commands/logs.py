@@ -41,7 +41,7 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         known = ", ".join(log.stem for log in _worker_logs(path, all_ranks=True)) or "none yet"
         raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
     tail.read(_paths(path, worker))
-    while follow and (folder.is_living(path) or folder.is_unfinished(path)):
+    while follow and folder.may_run(path):
         time.sleep(COLLECT_S if folder.is_unattended(path) else FOLLOW_S)
         _collect(path)
         tail.read(_paths(path, worker))
@@ -61,7 +61,7 @@ def _collect(path: Path) -> None:
 
 def _about(path: Path, job: str | None) -> list[str]:
     """Return the notes to print after the logs: how the job ended, or which other jobs are running too."""
-    if not folder.is_living(path) and not folder.is_unfinished(path):
+    if not folder.may_run(path):
         from orch_runtime.frontend.output import job_outcome
 
         return job_outcome.describe(path)

@@ -9,8 +9,6 @@ Two options move the agent to a background process. `--on` runs the job on other
 (:mod:`orch_runtime.cluster.submit.local_daemon`).
 """
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -86,7 +86,7 @@ def _leader_and_workers(path: Path) -> tuple[str | None, list[WorkerRow]]:
     try:
         status = job_client.inspect(path)
     except Unreachable as error:
-        if not folder.is_living(path) and not folder.is_unfinished(path):
+        if not folder.may_run(path):
             raise ConfigurationError(f"job {path.name} is not running") from error
     else:
         rows = [] if status["stale"] else status["coordinators"]

@@ -1,7 +1,5 @@
 """The construction of a job's settings from its option values, including checks that span several options."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -63,7 +63,7 @@ def with_variables(spec: JobSpec, given: Mapping[str, Any]) -> JobSpec:
 
 def values_of(spec: JobSpec) -> dict[str, str]:
     """Return the variables that `--env` sets for a job, with their secrets. Raises MissingSecret."""
-    return _revealed(spec.variables)
+    return known_secrets.revealed(spec.variables)
 
 
 def require_secrets(spec: JobSpec, advice: str) -> None:
@@ -85,7 +85,7 @@ def exported(texts: Sequence[str]) -> Iterator[None]:
     A variable that has turned out to be a secret stays set, because the job has it nowhere else.
     """
     typed_secrets.adopt_variables(texts)
-    values = _revealed(literals(texts))
+    values = known_secrets.revealed(literals(texts))
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)
     try:
@@ -98,11 +98,6 @@ def exported(texts: Sequence[str]) -> Iterator[None]:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
-
-
-def _revealed(variables: Mapping[str, str]) -> dict[str, str]:
-    secrets = known_secrets.current()
-    return {name: secrets.reveal(value) for name, value in variables.items()}
 
 
 def _refuse_stored_secrets(given: Mapping[str, Any]) -> None:

@@ -8,7 +8,8 @@ from orch_core.contracts import codec
 from orch_runtime.frontend.options import typed_secrets
 from orch_runtime.frontend.options.run_checks import refuse
 from orch_runtime.frontend.options.secret_values import refuse_placeholders
-from orch_runtime.observers.settings import STALL_AFTER_S, ObserverSettings, revealed
+from orch_runtime.local.known_secrets import revealed
+from orch_runtime.observers.settings import STALL_AFTER_S, ObserverSettings
 
 
 def read_observers(given: Mapping[str, Any]) -> str:

@@ -1,7 +1,5 @@
 """The search for the job that the options of `orch run` ask to resume."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

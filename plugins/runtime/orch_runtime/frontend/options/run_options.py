@@ -1,7 +1,5 @@
 """The validated options with which `orch run`, or a similar command such as `orch torchrun`, starts a job."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -83,7 +83,7 @@ class HistoryReader:
 
 def read(path: Path) -> History:
     """Return the history of the job in the folder `path`, from files only. Raises ConfigurationError."""
-    may_run = job_outcome.read_summary(path) is None and (folder.is_living(path) or folder.is_unfinished(path))
+    may_run = job_outcome.read_summary(path) is None and folder.may_run(path)
     return HistoryReader(path).running() if may_run else HistoryReader(path).ended()
 
 
