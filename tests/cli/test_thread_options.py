@@ -14,7 +14,7 @@ from orch_runtime.agent.spawn.environment import worker_environment
 from orch_runtime.frontend.options import run_checks
 from orch_runtime.frontend.options.recorded_options import RecordedOptions
 from orch_runtime.frontend.options.thread_options import newly_requested
-from orch_runtime.frontend.output.thread_hint import thread_hint
+from orch_runtime.frontend.output.start_warnings import thread_hint
 from orch_runtime.protocol.result_options import result_options
 from orch_runtime.worker.process.settings import read_settings
 from tests.support.run_options import parse_run

@@ -9,7 +9,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.code_update import CodeUpdate, UpdateStage
 from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli import update_progress
+from orch_runtime.cli.commands import update as update_command
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local import code_versions
 from orch_runtime.rpc import client, folder_transfer
@@ -57,7 +57,7 @@ def leader(folder, project, monkeypatch):
     monkeypatch.setattr(client, "inspect", fake.status)
     monkeypatch.setattr(client.Inspector, "inspect_at", fake.status)
     monkeypatch.setattr(folder_transfer, "upload_code", upload)
-    monkeypatch.setattr(update_progress, "POLL_S", 0.0)
+    monkeypatch.setattr(update_command, "POLL_S", 0.0)
     return fake
 
 

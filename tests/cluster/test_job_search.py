@@ -12,7 +12,7 @@ from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import saved_states
 from orch_runtime.cluster import launcher_factory
-from orch_runtime.cluster.join import join_job, outage_confirmations
+from orch_runtime.cluster.join import join_job, joined_agent
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.output import status_lines
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
@@ -109,7 +109,7 @@ def test_a_launched_agent_that_cannot_join_reports_that_it_has_no_leader(monkeyp
         yield
 
     monkeypatch.setenv(launcher_factory.SUBMITTED_FROM, "s")
-    monkeypatch.setattr(outage_confirmations, "CONFIRM_S", 0.0)
+    monkeypatch.setattr(joined_agent, "CONFIRM_S", 0.0)
     monkeypatch.setattr(join_job, "LOOK_S", 60.0)
     asyncio.run(join_job._first(states(), SimpleNamespace()))
     assert status_lines.reports_no_leader(capsysbinary.readouterr().err)

@@ -21,8 +21,8 @@ from orch_runtime.cluster.output.status_lines import Holding
 from orch_runtime.cluster.results import host_release, sender
 from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.cluster.results.sender import ResultSender
-from orch_runtime.frontend.output.end_event import describe_end
 from orch_runtime.frontend.output.final_state import Role, judge
+from orch_runtime.frontend.output.job_outcome import describe_end
 from orch_runtime.local.saved_files import SavedFile
 from orch_runtime.local.temporary_places import may_vanish
 from orch_runtime.protocol.job_summary import summarize

@@ -8,7 +8,7 @@ import torch
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime import tested_versions
-from orch_runtime.cli.doctor import version_table
+from orch_runtime.cli.doctor import host_checks
 from orch_runtime.tested_versions import TESTED, Needs, admit, is_tested
 from orch_runtime.worker.internals import frame_variables, loop_exit, version_checks
 from tests.compat.cells import CELLS
@@ -68,7 +68,7 @@ def test_the_version_check_detects_an_internal_python_or_pytorch_function_that_n
 
 def test_orch_doctor_warns_of_untested_versions(monkeypatch):
     monkeypatch.setattr("platform.python_version", lambda: "3.99.0")
-    levels = {finding.facts["library"]: finding.level for finding in version_table.libraries()}
+    levels = {finding.facts["library"]: finding.level for finding in host_checks.libraries()}
     assert (levels["python"], levels["transformers"]) == ("warning", "ok")
 
 

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_order
-from orch_runtime.stragglers import is_straggler
 
 PROBLEMS = ("dead", "cut off", "behind", "joining", "leaving", "slow", "restarted")  # the most urgent first
 
@@ -17,6 +16,7 @@ BEHIND_S = 3.0
 
 RESTARTED = 3  # the incarnation from which a slot counts as often restarted
 RANGES_SHOWN = 4
+STRAGGLER_RATIO = 1.25
 
 Row = Mapping[str, Any]  # an entry of `workers` in `orch status --json`
 
@@ -115,6 +115,14 @@ def slot_ranges(names: Iterable[str]) -> str:
     shown = ", ".join(span[0] if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in ranges[:RANGES_SHOWN])
     more = sum(map(len, ranges[RANGES_SHOWN:]))
     return f"{shown} and {more} more" if more else shown
+
+
+def is_straggler(pass_time: float, usual_time: float) -> bool:
+    """Return whether a worker's forward and backward pass is notably slower than the usual one, in the same unit.
+
+    The status, the advice and the choice of traced workers share this definition.
+    """
+    return pass_time > STRAGGLER_RATIO * usual_time
 
 
 def _problem(row: Row, silent: set[str], least_step: float, usual_ms: float) -> tuple[str, float, str] | None:

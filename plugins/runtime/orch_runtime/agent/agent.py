@@ -43,7 +43,7 @@ from orch_runtime.agent.spawn.environment import (
 )
 from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.spawning import Spawning
-from orch_runtime.agent.stack_sender import StackSender
+from orch_runtime.agent.stack_collector import StackSender
 from orch_runtime.agent.warning_signals import WarningSignals
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers

@@ -1,16 +1,22 @@
-"""Collection of stack traces from the workers that the cluster state marks as stuck."""
+"""Collection of stack traces from this host's workers: from those that are stuck, and for `orch stacks`."""
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import WorkerId, process_name
+from orch_core.contracts.job import JobFile
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.local import stack_dumps, stack_frames
 from orch_runtime.local.crash_note import read_note
+from orch_runtime.messages.stacks import HostStacks
 from orch_runtime.messages.status import STACKS_LIMIT, Stacks
+from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.rpc.stack_transfer import send_stacks
 
 ANSWER_S = 1.0
 LEAST_SHOWN = 1024  # characters of each process's stacks; the files in the job folder are complete
@@ -77,6 +83,50 @@ class StackCollector:
         note = read_note(self._folder / "notes" / process_name(entry.worker, rank))
         self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text[:STACKS_LIMIT]))
         return True
+
+
+class StackSender:
+    """The component that sends this host's stack traces to the leader, once per request and in the background."""
+
+    def __init__(self, job: JobFile, host: str) -> None:
+        self._job = job
+        self._host = host
+        self._seen: Sequence[str] = ()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def answer(self, requests: Sequence[str], leader: str | None, processes: Iterable[Process]) -> None:
+        """Answer the leader's requests for stack traces of this host's workers, in the background.
+
+        `requests` holds the ids of the open requests, each of which is answered only once. `leader` is the leader's
+        address.
+        """
+        if leader is None:
+            return
+        new = [request for request in requests if request not in self._seen]
+        self._seen = requests
+        if new:
+            pids = {
+                process_name(process.worker, rank): pid
+                for process in processes
+                if process.alive
+                for rank, pid in enumerate((process.pid, *process.other_pids))
+            }
+            task = asyncio.create_task(self._send(new, leader, pids), name="send-stacks")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _send(self, requests: Sequence[str], leader: str, pids: Mapping[str, int]) -> None:
+        stacks = await asyncio.to_thread(self._collect, pids)
+        for request in requests:
+            await send_stacks(leader, self._job, request, stacks)
+
+    def _collect(self, pids: Mapping[str, int]) -> bytes:
+        return codec.compress(codec.encode(HostStacks(self._host, stack_frames.collect(pids))))
 
 
 def _combined(dumps: Sequence[tuple[str, str]]) -> tuple[int, str, str]:

@@ -7,8 +7,10 @@ import asyncio
 import json
 import logging
 import os
+import secrets
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,12 +28,12 @@ from orch_runtime.coordinator.election_monitor import say
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.run_identity import RunIdentity
-from orch_runtime.coordinator.stack_relay import StackRelay
 from orch_runtime.coordinator.status_document import coordinators, status_json
 from orch_runtime.local.attached_dashboards import DASHBOARDS_LIMIT, AttachedDashboards
 from orch_runtime.messages.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import receive_code, send_requested
+from orch_runtime.rpc.stack_transfer import HOSTS_S
 from orch_runtime.rpc.tls_mismatch import difference
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
@@ -240,6 +242,46 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         if self._read_newest is None and self._newest is not None:
             self._read_newest = codec.decode(ClusterState, self._newest.document)
         return self._read_newest
+
+
+class StackRelay:
+    """The pending `orch stacks` requests on one coordinator. Each agent answers a request once.
+
+    The leader attaches the request to the progress reports that it sends to the agents anyway. Each agent answers in a
+    separate gRPC call. The leader forwards the answers without decoding them or writing them to the Raft log, so it
+    handles only one small message per host.
+    """
+
+    def __init__(self, board: Publisher) -> None:
+        self.agents = 0  # the number of agents that have a stream to this coordinator
+        self._board = board
+        self._answers: dict[str, asyncio.Queue[bytes]] = {}
+
+    async def collect(self, forward: Callable[[bytes], Awaitable[None]]) -> None:
+        """Ask all agents for their workers' stack traces, and call `forward` with each answer.
+
+        Returns when all connected agents have answered, or after HOSTS_S seconds.
+        """
+        request = secrets.token_hex(8)
+        answered = 0
+        deadline = asyncio.get_running_loop().time() + HOSTS_S
+        answers = self._answers[request] = asyncio.Queue()
+        self._board.stack_requests = tuple(self._answers)
+        try:
+            with suppress(TimeoutError):
+                while answered < max(1, self.agents):  # the agents may still be looking for a new leader
+                    async with asyncio.timeout_at(deadline):
+                        answer = await answers.get()
+                    await forward(answer)
+                    answered += 1
+        finally:
+            del self._answers[request]
+            self._board.stack_requests = tuple(self._answers)
+
+    def deliver(self, request: str, answer: bytes) -> None:
+        """Queue the stack traces that an agent has sent for `orch stacks`, unless that request has ended."""
+        if request in self._answers:
+            self._answers[request].put_nowait(answer)
 
 
 def _audience(who: str) -> Audience:

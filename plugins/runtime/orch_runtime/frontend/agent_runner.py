@@ -158,7 +158,7 @@ def supervise(
     with plugins.exporting(exporter, FLUSH_S), contextlib.ExitStack() as stack:
         outcome: Outcome | None = None
         if job.observers:
-            from orch_runtime.frontend.output.end_event import describe_end
+            from orch_runtime.frontend.output.job_outcome import describe_end
             from orch_runtime.observers.job_observers import JobObservers
 
             observers = JobObservers(folder, job, agent)
@@ -191,10 +191,10 @@ def closing_text(
     from orch_core.contracts.ids import process_name
     from orch_runtime import torchrun_hint
     from orch_runtime.agent.folder import read_description
-    from orch_runtime.frontend.output import dashboard_command, job_outcome
+    from orch_runtime.frontend.output import job_outcome, resume_command
     from orch_runtime.frontend.output.display import failure_text, summary_text
 
-    text = summary_text(summary, path, width) + dashboard_command.closing_line(path)
+    text = summary_text(summary, path, width) + resume_command.dashboard_line(path)
     failure = summary.failure
     if failure is not None:
         text += failure_text(failure, path / "logs" / f"{process_name(failure.worker, failure.local_rank)}.out")

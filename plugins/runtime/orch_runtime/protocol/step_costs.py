@@ -12,18 +12,19 @@ the workers have timed it separately and found it slow.
 import math
 import statistics
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.ids import WorkerId, is_server, slot_and_incarnation
 from orch_core.contracts.insight import Insight
+from orch_runtime.host_summary import is_straggler
 from orch_runtime.messages.status import Progress, WorkerProgress
 from orch_runtime.messages.step_profile import StepProfile
-from orch_runtime.protocol.balancing_shards import Balance, better_balance
 from orch_runtime.protocol.exchange_limits import Exchange
 from orch_runtime.protocol.leader import blocked_ports
-from orch_runtime.stragglers import is_straggler
+from orch_runtime.protocol.sharding.shard_assignment import MOST_SHARDS, initial_assignment
 
 NOTABLE_SHARE = 0.15  # a smaller cost is named only if it is the largest
 EFFICIENT_SHARE = 0.75  # of a step, spent on computing gradients
@@ -37,6 +38,11 @@ READ_BATCHES = (
 )
 LARGER_BATCH = "use a larger batch, so that fewer steps cover the same samples"
 NO_CHANGE = "no change is needed"
+
+SHARDS_PER_WORKER = (2, 3, 4, 6)  # multiples of the workers still divide evenly if the speeds become equal
+LEAST_PASS_MS = 5.0  # a shorter pass consists of overhead, which does not shrink with its samples
+LEAST_GAIN = 0.15  # of the passes and the exchange
+NEARLY_BEST = 1.1
 
 
 def is_measured(cluster_state: ClusterState, progress: Progress) -> bool:
@@ -329,6 +335,48 @@ class _Analysis:
             "between": busiest.between_ms,
         }
         return {f"{name}_share": round(part_ms / busiest.step_ms, 4) for name, part_ms in parts_ms.items()}
+
+
+class Balance(NamedTuple):
+    """A number of shards, with the time per step that it is expected to save."""
+
+    shards: int
+    saved_ms: float
+
+
+def better_balance(
+    passes_ms: Sequence[float], shards: int, *, batch_size: int, least_samples: int, exchange_ms: float
+) -> Balance | None:
+    """Return a number of shards above `shards` that would shorten a step notably, or None if there is none.
+
+    `passes_ms` has each worker's time for one of the present `shards`, and `exchange_ms` is the time of the gradient
+    exchange that would grow with the traffic. A shard must keep `least_samples` of the batch's `batch_size`.
+
+    A slow worker can only be relieved of whole shards, so with one shard each, all workers wait for the slowest. More
+    shards are not free: each pass has an overhead, and more partial sums cross the network. So this function chooses
+    the smallest number that gives most of the possible gain, and none if the gain is doubtful.
+    """
+
+    def step_ms(count: int) -> float:
+        size = math.ceil(batch_size / count) / math.ceil(batch_size / shards)  # relative to a present shard
+        assignment = initial_assignment([round(1000 * ms) for ms in passes_ms], count)
+        longest_ms = size * max(len(own) * ms for own, ms in zip(assignment, passes_ms, strict=True))
+        return longest_ms + exchange_ms * (1 if count == shards else _traffic(count // len(passes_ms)))
+
+    most = min(MOST_SHARDS, batch_size // least_samples, shards * min(passes_ms) / LEAST_PASS_MS)
+    counts = (each * len(passes_ms) for each in SHARDS_PER_WORKER)
+    if not (expected_ms := {count: step_ms(count) for count in counts if shards < count <= most}):
+        return None
+    best_ms = min(expected_ms.values())
+    chosen = min(count for count, ms in expected_ms.items() if ms <= NEARLY_BEST * best_ms)
+    present_ms = step_ms(shards)
+    saved_ms = present_ms - expected_ms[chosen]
+    return Balance(chosen, saved_ms) if saved_ms >= LEAST_GAIN * present_ms else None
+
+
+def _traffic(shards_per_worker: int) -> float:
+    """Estimate the factor by which traffic grows. A worker sends one sum per complete subtree of its shards."""
+    return 1 + math.log2(shards_per_worker) / 2
 
 
 def _members(progress: Progress) -> list[WorkerProgress]:

@@ -26,9 +26,9 @@ from orch_runtime.agent.report.step_spans import (
     split_phases,
     traced,
 )
+from orch_runtime.host_summary import is_straggler
 from orch_runtime.local.step_journal import Reader, StepRecord
 from orch_runtime.local.telemetry_ring import RingReader
-from orch_runtime.stragglers import is_straggler
 
 PHASE = "orch.phase"
 

@@ -12,7 +12,7 @@ import click
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent.spawn.log_pump import clean
-from orch_runtime.cli.doctor import declared_patches, device_checks, host_checks, version_table
+from orch_runtime.cli.doctor import declared_patches, device_checks, host_checks
 from orch_runtime.cli.doctor.finding import Level
 from orch_runtime.frontend.options import run_checks
 from orch_runtime.frontend.options.shared import json_option
@@ -104,7 +104,7 @@ def _diagnose(modules: tuple[str, ...], timeout: float, *, as_json: bool) -> dic
     devices = device_checks.devices(modules, run_checks.seconds("--timeout", timeout))
     findings = []
     for finding in itertools.chain(
-        host_checks.system(), version_table.libraries(), host_checks.limits(), host_checks.installed_plugins(), devices
+        host_checks.system(), host_checks.libraries(), host_checks.limits(), host_checks.installed_plugins(), devices
     ):
         findings.append(finding)
         if not as_json:

@@ -118,8 +118,7 @@ def _warn_about_allocation(options: RunOptions) -> None:
 
 
 def _with_warnings(options: RunOptions) -> RunOptions:
-    from orch_runtime.frontend.output.start_warnings import result_warnings, same_command
-    from orch_runtime.frontend.output.thread_hint import thread_hint
+    from orch_runtime.frontend.output.start_warnings import result_warnings, same_command, thread_hint
 
     return replace(
         options, messages=(*options.messages, *result_warnings(options), *same_command(options), *thread_hint(options))

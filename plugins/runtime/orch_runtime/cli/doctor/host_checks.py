@@ -1,4 +1,4 @@
-"""The checks of `orch doctor` that need no PyTorch: Python, the operating system's limits, and the plugins."""
+"""The checks of `orch doctor` that need no PyTorch: Python, the libraries, the system's limits, and the plugins."""
 
 import fcntl
 import platform
@@ -6,6 +6,8 @@ import resource
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
 
 from orch_core import __version__, cgroups, extras, plugins
@@ -14,6 +16,7 @@ from orch_core.filesystem import free_bytes
 from orch_runtime.agent import folder
 from orch_runtime.cli.doctor.finding import Finding, Level, size
 from orch_runtime.local import peer_memory, proc
+from orch_runtime.tested_versions import PACKAGES, TESTED, install_command, is_tested, tested_range
 
 SHARED_MEMORY = Path("/dev/shm")
 LEAST_SHARED_BYTES = 2**30  # containers have 64 MiB by default
@@ -36,6 +39,36 @@ def system() -> Iterator[Finding]:
     if not proc.is_ours():
         text = "/proc is missing, or shows another container's processes"
         yield Finding("processes", text, Level.PROBLEM, "mount this container's: mount -t proc proc /proc")
+
+
+def libraries() -> Iterator[Finding]:
+    """Compare each supported library's installed version with orch's tested versions, and yield the results.
+
+    Only version numbers are read, and no library is imported. Whether a library has the internal functions that orch
+    relies on is checked later, when a job starts.
+    """
+    for package in (*TESTED, *(name for name in PACKAGES if "-" in name)):
+        version = _version(package)
+        tested = tested_range(package)
+        details = {"library": package, "version": version, "tested": tested}
+        if version is None:
+            if package in TESTED:
+                yield Finding("versions", f"{package} is not installed (tested: {tested})", facts=details)
+        elif is_tested(package, version):
+            yield Finding("versions", f"{package} {version} (tested: {tested})", facts=details)
+        else:
+            remedy = f"try your script with `orch check`, or get a tested version: {install_command(package)}"
+            yield Finding(
+                "versions", f"{package} {version} is untested (tested: {tested})", Level.WARNING, remedy, details
+            )
+
+
+def _version(package: str) -> str | None:
+    if package == "python":
+        return platform.python_version()
+    with suppress(metadata.PackageNotFoundError):
+        return metadata.version(package)
+    return None
 
 
 def limits() -> Iterator[Finding]:

@@ -24,8 +24,7 @@ from orch_runtime.agent.report.reporter import first_sequence
 from orch_runtime.cluster import launcher_factory, quorum_watch, sent_folder
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
-from orch_runtime.cluster.join.joined_agent import JoinedAgent
-from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
+from orch_runtime.cluster.join.joined_agent import JoinedAgent, outage_confirmations
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.join.spare_agent import LocalJob, SpareAgent

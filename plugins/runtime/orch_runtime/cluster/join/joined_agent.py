@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event
@@ -23,7 +23,6 @@ from orch_runtime.agent.report.display_interface import JobDisplay
 from orch_runtime.agent.report.leaderless_report import LeaderlessReport
 from orch_runtime.cluster.cluster_agent import RETRY_S, ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
-from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.output import report_lines, status_lines
 from orch_runtime.cluster.output.curve_sender import CurveSender
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
@@ -32,6 +31,7 @@ from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.messages.status import Progress
 from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
+from orch_runtime.protocol.agent.quorum_recovery import CONFIRM_S
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.rpc import submit_host_store
@@ -235,6 +235,30 @@ class JoinedAgent(ClusterAgent):
             fleet.on_update(self._cluster_state, self._leader_connection.progress)
             fleet.start()
         self.changed()
+
+
+@contextlib.asynccontextmanager
+async def outage_confirmations(announce: Callable[[str], None], is_due: Callable[[], bool]) -> AsyncIterator[None]:
+    """Report periodically, during an `async with` block, that this agent cannot reach a leader.
+
+    Every `CONFIRM_S` seconds, the callback `is_due` is asked whether a report is needed. If so, `announce` prints it.
+
+    If a job has lost its Raft quorum for good, the host that submitted it stops the remaining agents. That host first
+    waits for these reports, which show that it is not the only one that cannot reach a leader.
+    """
+
+    async def repeat() -> None:
+        while True:
+            await asyncio.sleep(CONFIRM_S)
+            if is_due():
+                with contextlib.suppress(OSError):  # the output's disk is full
+                    announce(status_lines.LEADERLESS)
+
+    task = asyncio.create_task(repeat(), name="report-leaderless")
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 def _has_main_completed(closing: Shutdown, state: ClusterState | None, processes: Sequence[Process]) -> bool:

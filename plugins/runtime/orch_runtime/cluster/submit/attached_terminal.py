@@ -27,7 +27,7 @@ from orch_runtime.agent.report.reporter import Reporter
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.frontend.agent_runner import closing_text
-from orch_runtime.frontend.output import dashboard_command, job_outcome
+from orch_runtime.frontend.output import job_outcome, resume_command
 from orch_runtime.frontend.output.display import Display
 from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
 from orch_runtime.local import user_signals
@@ -217,7 +217,7 @@ class _Client:
             return "", code  # its last message says why
         if self._job.spec.cluster is None:
             text = "".join(f"orch: {line}\n" for line in job_outcome.describe(self._path))
-            return dashboard_command.closing_line(self._path) + text, max(code, FAILED)
+            return resume_command.dashboard_line(self._path) + text, max(code, FAILED)
         name = self._job.job
         if self._is_moving:
             return f"orch: this command is being restarted on another host, and job {name} continues\n", FAILED

@@ -5,6 +5,7 @@ is then reconstructed from the event log, the checkpoints, and the files in whic
 """
 
 import json
+import logging
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -12,14 +13,18 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from orch_core.contracts import codec
 from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
+from orch_core.contracts.observer import JobEnded
+from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY, run_folders
 from orch_runtime.checkpoints import local_copies, manifests
+from orch_runtime.frontend.options.secret_values import SECRET, has_sensitive_option
 from orch_runtime.frontend.output import final_state, resume_command
 from orch_runtime.frontend.resume import checkpoint_choice, find_checkpoints
 from orch_runtime.history.event_files import MergedEvents
@@ -36,6 +41,8 @@ LAUNCHER = "launcher"
 UNREADABLE = "no worker can read a checkpoint"  # in the leader's message, see `views`
 # Files that a running job writes. The latest modification time among them counts as the job's end.
 TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +180,27 @@ def describe(path: Path) -> list[str]:
     end = read(path)
     step = "" if end.step is None else f", step {end.step}"
     return [f"job {folder.job_of(path)}: {end.how}{step}", *because(end), *end.words()]
+
+
+def describe_end(path: Path, job: JobFile, summary: Summary) -> JobEnded:
+    """Build the event that tells notification plugins that the job in the folder `path` has ended.
+
+    The event normally includes the command that resumes the job. But an agent on a remote host does not know that
+    command. And a command that may contain a secret must not reach external services. In both cases the event suggests
+    running `orch status`, which prints the command.
+    """
+    status = f"orch status --job {job.job}"
+    if job.again[:1] == ("agent",) and job.spec.cluster is not None and job.spec.cluster.backend:
+        summary = final_state.with_unverified_results(summary, job)
+    try:
+        end = read(path, codec.to_json(summary))
+    except Exception:  # whatever the folder contains, the event must be sent
+        logger.exception("event=outcome-unreadable")
+        return JobEnded(summary, summary.failure.message if summary.failure else "", status)
+    command = end.short_command or end.command
+    only_joins = job.again[:1] in (("agent",), ("worker",)) and not end.short_command
+    is_usable = command and not only_joins and not SECRET.search(command.replace(" ", "="))
+    return JobEnded(summary, end.why, command if is_usable and not has_sensitive_option(command) else status)
 
 
 def because(end: End) -> list[str]:

@@ -1,4 +1,4 @@
-"""Construction of the command line that resumes a job, from the command line that started it."""
+"""Construction of the commands that resume a job or show it again, from the command line that started it."""
 
 import os
 import shlex
@@ -17,7 +17,7 @@ from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
 from orch_runtime.frontend.options import option_table, recorded_options, typed_secrets
-from orch_runtime.frontend.options.command_line import script_words, split_own
+from orch_runtime.frontend.options.command_line import script_words, split_own, value_of
 from orch_runtime.frontend.options.flag_lists import ways_to_resume
 from orch_runtime.frontend.options.job_variables import MAY_HOLD_SECRETS
 from orch_runtime.frontend.options.run_flags import FLAGS
@@ -129,6 +129,30 @@ def exporting(job: JobFile, step: int | None) -> str:
     """Return a shell command that writes the weights of a job's newest checkpoint, which is from `step`, to a file."""
     file = f"{job.job}.safetensors" if step is None else f"{job.job}-step-{step}.safetensors"
     return _shell_command(job, ("checkpoint", "export", "--job", job.job, file))
+
+
+def dashboard_line(path: Path) -> str:
+    """Return a line that tells the user how to reopen an ended job's dashboard, or "" if it had none.
+
+    `path` is the job's folder. The command repeats the job's port, host and URL, because the user's tunnel or reverse
+    proxy depends on them.
+    """
+    try:
+        job = read_description(path)
+    except ConfigurationError:
+        return ""
+    options = job.again[: len(job.again) - len(job.spec.args)]
+    cluster = job.spec.cluster
+    # With one command on each host, only the host that has created the job runs the dashboard.
+    is_on_other_host = cluster is not None and not job.on and cluster.folder != str(path)
+    if "--dashboard" not in options or is_on_other_host:
+        return ""
+    words = [program_name(), "dashboard", "--job", path.name]
+    for name in ("port", "host", "url"):
+        if (value := value_of(f"--dashboard-{name}", options)) and (name, value) != ("port", "0"):
+            words += [f"--{name}", value]
+    home = f"ORCH_HOME={shlex.quote(str(path.parent))} " if os.environ.get("ORCH_HOME") else ""
+    return f"orch: to open the dashboard again: {home}{shlex.join(words)}\n"
 
 
 def _shell_command(job: JobFile, words: Sequence[str]) -> str:

@@ -5,16 +5,20 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from orch_core import plugins
+from orch_core import cgroups, plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
+from orch_runtime.frontend.options import run_checks
 from orch_runtime.frontend.options.command_line import split_own, value_of
 from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.thread_options import OPTION, VARIABLE, of_variables
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.temporary_places import is_package_cache
 from orch_runtime.mode_traits import traits_of
+
+EFFECT = "which may change the last bits of the weights"  # of another number of threads
 
 
 def result_warnings(options: RunOptions) -> list[str]:
@@ -47,6 +51,40 @@ def same_command(options: RunOptions) -> list[str]:
         f"the same command is already running as job {name}, and this is a separate job; watch the earlier job with "
         f"`orch status --watch --job {name}`, or stop it with `orch stop --job {name}`"
         for name in [*_jobs_of_same_command(options)][:1]
+    ]
+
+
+def thread_hint(options: RunOptions) -> list[str]:
+    """Return one message if the job overrides OMP_NUM_THREADS or leaves most cores idle, and otherwise none."""
+    spec = options.asked
+    if not traits_of(spec.mode).uses_protocol:
+        return []
+    if (passed := of_variables(spec.variables)) is not None:
+        return _overridden_threads(passed, spec.threads)
+    if OPTION in options.merged or run_checks.gpus():
+        return []
+    return _overridden_threads(of_variables(os.environ), spec.threads) or _idle_cores(options)
+
+
+def _overridden_threads(wanted: int | None, threads: int) -> list[str]:
+    if wanted in (None, threads):
+        return []
+    return [
+        f"{VARIABLE} is {wanted}, but torch uses {threads} thread{'s' * (threads > 1)} in this job: to use {wanted}, "
+        f"give {OPTION} {wanted}, {EFFECT}"
+    ]
+
+
+def _idle_cores(options: RunOptions) -> list[str]:
+    spec = options.asked
+    if options.on is not None or spec.resume:
+        return []
+    cores = int(cgroups.cpus())
+    processes = (spec.workers + spec.servers) * spec.procs_per_worker
+    if 2 * processes >= cores:
+        return []
+    return [
+        f"the job computes on {processes} of {cores} cores: to use more, give {OPTION} {cores // processes}, {EFFECT}"
     ]
 
 

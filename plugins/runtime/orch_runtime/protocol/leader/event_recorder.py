@@ -6,18 +6,23 @@ reporting.
 
 The recorder cannot affect training. Apart from events, it changes only the time of the last step and the information
 about hosts in the cluster state. It also serves jobs that were not started by `orch run`, such as `orch torchrun`.
+
+Orch names a host after the request that allocated it, such as `slurm-17`. That does not tell the user which machine has
+failed. The real names are kept in the cluster state, so that a new leader can also name a machine that was lost
+together with the old leader.
 """
 
+import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_runtime.host_summary import with_node
 from orch_runtime.messages.status import ProcessReport, ProcessState, Progress
 from orch_runtime.mode_traits import traits_of
-from orch_runtime.protocol.leader import host_record
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
 from orch_runtime.protocol.leader.hang_detector import slow_for_s
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
@@ -51,6 +56,8 @@ REMOVALS = {
     **ASKED_TO_LEAVE,
     "unknown": "declared dead",
 }
+
+HOST_NAME = re.compile(r"[\w-]+(?:\.[\w-]+)*")
 
 
 class EventRecorder:
@@ -156,18 +163,16 @@ class EventRecorder:
             if may_wait and (slow_s := slow_for_s(after, observed, now)):
                 self._slow_since = wall - slow_s
         after = self._hosts.review(after.with_events(events), observed, now, wall, self._clock.step_at)
-        after = host_record.count_replacements(before, after)
+        after = count_replacements(before, after)
         if (new_count := after.events_total - before.events_total) <= 0:
             return after
         is_fresh = self._clock.step is None or after.reached != before.reached
         step = after.reached_step if is_fresh else GlobalStep(max(after.reached_step, self._clock.step or 0))
         step = step if after.finished is None else after.finished.steps
-        nodes = host_record.nodes_of(before, observed)
-        located = (
-            host_record.with_nodes(_located(event, step, before, after), nodes) for event in after.events[-new_count:]
-        )
+        nodes = nodes_of(before, observed)
+        located = (with_nodes(_located(event, step, before, after), nodes) for event in after.events[-new_count:])
         if after.job.is_short_form:
-            located = (host_record.about_terminal(event) for event in located)
+            located = (_about_terminal(event) for event in located)
         return replace(after, events=(*after.events[:-new_count], *located), nodes=nodes, revision=before.revision + 1)
 
     def _backdated(self, after: ClusterState, observed: Observed) -> ClusterState:
@@ -212,6 +217,55 @@ def recovery_event(recovery: Recovery, wall: float) -> Event:
     return Event(
         wall, EventKind.RECOVERED, text, view=recovery.view, step=recovery.step, took_s=recovery.total_ms / 1000
     )
+
+
+def count_replacements(before: ClusterState, after: ClusterState) -> ClusterState:
+    """Return the cluster state `after` with its count of replaced hosts brought up to date.
+
+    The count grows by one for each new agent that has taken over another agent's slot since the state `before`.
+    """
+    if after.assignments is before.assignments or after.assignments == before.assignments:
+        return after
+    known = {assignment.agent for assignment in before.assignments}
+    new = {
+        assignment.agent
+        for assignment in after.assignments
+        if assignment.agent not in known and assignment.place in before.assignment_of
+    }
+    return replace(after, replaced_hosts=after.replaced_hosts + len(new)) if new else after
+
+
+def nodes_of(state: ClusterState, observed: Observed) -> Mapping[str, str]:
+    """Return a mapping from orch's own host names, such as `slurm-17`, to the real names of those machines.
+
+    It covers the hosts whose agents have reported to this leader, and earlier hosts that the cluster state still
+    mentions. A host is omitted if its two names are equal, and so are the terminals of a job on one machine.
+    """
+    if state.job.is_short_form:
+        return {}
+    statuses = (received.status for received in observed.agents.values())
+    nodes = {status.host: status.machine for status in statuses if status.machine not in ("", status.host)}
+    if not state.nodes:
+        return nodes
+    mentioned = {slot.host for slot in state.places} | {replica.host for replica in state.coordinators}
+    return {host: node for host, node in state.nodes.items() if host in mentioned} | nodes
+
+
+def _about_terminal(event: Event) -> Event:
+    """Reword an event of a job on one machine, where each "host" is only a terminal with an `orch worker` command."""
+    if event.host is None:
+        return event
+    if event.kind == EventKind.HOST_SILENT:
+        return replace(event, text=f"`orch worker` in {event.host} does not report: it has ended, or is suspended")
+    return replace(event, text=event.text.replace(f"host {event.host}", event.host))
+
+
+def with_nodes(event: Event, nodes: Mapping[str, str]) -> Event:
+    """Add the real machine names to an event that refers to hosts by orch's own names, such as `slurm-17`."""
+    if not nodes:
+        return event
+    text = HOST_NAME.sub(lambda word: with_node(word[0], nodes), event.text)
+    return replace(event, text=text, node=nodes.get(event.host or ""))
 
 
 def _exit_of(worker: WorkerId, observed: Observed) -> ProcessReport | None:

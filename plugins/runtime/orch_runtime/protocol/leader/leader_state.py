@@ -24,13 +24,14 @@ majority has connected, whichever is earlier.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from dataclasses import fields, replace
+from operator import attrgetter
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.timeouts import slack_s
-from orch_runtime.messages.status import AgentStatus, Progress, Status, WorkerStatus
+from orch_runtime.messages.status import AgentStatus, Phase, Progress, Status, WorkerStatus
 from orch_runtime.protocol.leader import busy_members, full_disks, network_distance
 from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import (
@@ -43,7 +44,6 @@ from orch_runtime.protocol.leader.failure_detector import (
 )
 from orch_runtime.protocol.leader.log_recovery import Memory
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
-from orch_runtime.protocol.leader.routine_statuses import is_routine
 from orch_runtime.protocol.leader.slot_assignment import forgotten
 
 CLOCK_STEP_S = 0.1  # the leader's clock advances by no more than this per wake-up
@@ -57,6 +57,16 @@ REPORTING_PROCESSES_LIMIT = (
 
 type Clock = Callable[[], float]
 type Decide = Callable[[ClusterState, Observed, float, float], NextClusterState]
+
+#: The fields that change while a job trains undisturbed. A change of any other field is news.
+_ROUTINE = (
+    *("sequence", "applied", "entered", "computing", "epoch", "cursor"),
+    *("means", "samples_per_s", "steps_per_s", "pass_ms", "phases_ms", "profile"),
+)
+_NEWS_OF = {
+    kind: attrgetter(*(field.name for field in fields(kind) if field.name not in _ROUTINE))
+    for kind in (WorkerStatus, AgentStatus)
+}
 
 
 class LeaderClock:
@@ -260,3 +270,18 @@ class LeaderState:
         for agent in forgotten(cluster_state, self.observed, self.now):
             del self.agents[agent]
         self.observed = replace(self.observed)  # a new instance, which has no cached indexes
+
+
+def is_routine(previous: Status, status: Status) -> bool:
+    """Return whether the message `status` is an ordinary heartbeat, to which the leader need not react at once.
+
+    `previous` is the preceding message from the same process. The two may differ only in normal training progress.
+
+    Running the leader's rules takes CPU time from the workers on the same host. So the leader records a routine status
+    at once, but acts on it only at the next periodic run of its rules. That can briefly delay a decision, such as the
+    choice of the last step after a member has called ``run.stop()``.
+    """
+    if isinstance(status, WorkerStatus) and status.phase is not Phase.TRAINING:
+        return False
+    news_of = _NEWS_OF[type(status)]
+    return bool(news_of(previous) == news_of(status))
