@@ -21,10 +21,11 @@ from typing import Any
 import ray
 from ray._private.state import available_resources_per_node
 from ray.exceptions import ActorUnavailableError, AuthenticationError, GetTimeoutError, RayError
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+from ray.util.placement_group import placement_group, placement_group_table, remove_placement_group
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
-from orch_launch_ray import agent_actor, bundles, placement, store_actor
-from orch_launch_ray.store_actor import ENDED, LOST, RUNNING
+from orch_launch_ray import agent_actor, placement, store_actor
+from orch_launch_ray.store_actor import ENDED, LOST, RUNNING, group_of
 
 PENDING = "pending"  # like RUNNING, a value of AgentState
 ON_HEAD = "node:__internal_head__"  # a resource that only the head has
@@ -36,6 +37,8 @@ ENDS_KEPT = 256
 TAIL_SIZE = 4096  # how much of an ended agent's output a launcher on a worker host reads
 REASONS = ("The actor is dead because ", "The actor died because ")  # prefixes of the informative line of an error
 CRASHED = "its worker process has died"  # the node is still up, and the agent died with the actor
+
+NODE_ID = "ray.io/node-id"  # a label of every node
 
 
 class Refused(Exception):
@@ -120,7 +123,7 @@ class Cluster:
         for name, arguments in agents.items():
             where = {"scheduling_strategy": in_bundles.get(name) or self._place(name, nodes, reserved)}
             if unwanted and name not in in_bundles:
-                where["label_selector"] = bundles.selector(unwanted)
+                where["label_selector"] = _node_selector(unwanted)
             made = ray.remote(agent_actor.Host).options(
                 name=name, max_restarts=0, resources=others, **where, **options, **lasting
             )
@@ -198,11 +201,40 @@ class Cluster:
         self, names: Sequence[str], reserved: Mapping[str, float], excluded: Collection[str], *, is_group: bool
     ) -> Mapping[str, object]:
         """Return the scheduling strategies of the new agents that run in a placement group, by name."""
-        if not hasattr(self._actors[store_actor.NAME], "add_group"):  # an earlier release has started the job
-            return {}
-        found = bundles.reuse(self._call, names, excluded)
+        found = self._reuse_bundles(names, excluded)
         rest = [name for name in names if name not in found]
-        return found | (bundles.create(self._call, rest, reserved, excluded) if is_group and len(rest) > 1 else {})
+        return found | (self._create_group(rest, reserved, excluded) if is_group and len(rest) > 1 else {})
+
+    def _reuse_bundles(self, names: Sequence[str], excluded: Collection[str]) -> dict[str, object]:
+        """Give vacant bundles to as many of the agents `names` as possible, and return their scheduling strategies.
+
+        The bundle of a lost node counts, because Ray moves it to another.
+        """
+        strategies: dict[str, object] = {}
+        for group, index in self._call("vacant_bundles"):
+            node = placement_group_table(group_of(group))["bundles_to_node_id"].get(index)
+            if len(strategies) < len(names) and node not in excluded:
+                name = names[len(strategies)]
+                if self._call("take_bundle", group, index, name):
+                    strategies[name] = PlacementGroupSchedulingStrategy(group_of(group), index)
+        return strategies
+
+    def _create_group(
+        self, names: Sequence[str], reserved: Mapping[str, float], excluded: Collection[str]
+    ) -> dict[str, object]:
+        """Create a placement group with a bundle for each of the agents `names`, and return their strategies.
+
+        A placement group reserves the resources of all its agents at once, or not at all.
+        """
+        bundle = {resource: number for resource, number in reserved.items() if number}
+        selectors = [{**nodes}] * len(names) if (nodes := _node_selector(excluded)) else None
+        group = placement_group([bundle] * len(names), "SPREAD", lifetime="detached", bundle_label_selector=selectors)
+        try:
+            self._call("add_group", group.id.hex(), names)
+        except BaseException:
+            remove_placement_group(group)  # nothing else knows it
+            raise
+        return {name: PlacementGroupSchedulingStrategy(group, index) for index, name in enumerate(names)}
 
     def _place(self, name: str, nodes: Sequence[placement.Node], reserved: Mapping[str, float]) -> object:
         """Return a scheduling strategy that prefers a node without an agent, and accepts any node that has room."""
@@ -239,6 +271,11 @@ class Cluster:
             elif state != RUNNING and size and not path.exists():
                 _write_at(path, 0, self._call("read", name, max(0, size - TAIL_SIZE)))
         return False
+
+
+def _node_selector(excluded: Collection[str]) -> Mapping[str, str] | None:
+    """Return the label _node_selector for all nodes but those whose IDs are `excluded`, or None if there are none."""
+    return {NODE_ID: f"!in({','.join(sorted(excluded))})"} if excluded else None
 
 
 def _nodes() -> Sequence[placement.Node]:
