@@ -8,6 +8,8 @@ other hosts do not see, so another host's file must also have been unchanged for
 """
 
 import contextlib
+import ctypes
+import errno
 import fcntl
 import os
 import re
@@ -19,7 +21,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from orch_checkpoint_local.exclusive_rename import rename_no_replace
 from orch_checkpoint_local.pod_storage import PodLimits, PodStorage
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
@@ -32,6 +33,10 @@ _WRITER = re.compile(r"\.host-([0-9a-f]{8})\.tmp$")
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{16}\.host-[0-9a-f]{8}\.tmp")
 _CHECKPOINT = re.compile(r"[0-9a-f]{11}-step-\d{9,}-\d+")  # any other empty folder may be the user's
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._=@+-]*(/[A-Za-z0-9_][A-Za-z0-9._=@+-]*)*")
+
+LACKING = {errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL}
+AT_FDCWD = -100
+RENAME_NOREPLACE = 1
 
 
 class LocalStore(CheckpointStore):
@@ -55,7 +60,7 @@ class LocalStore(CheckpointStore):
         target = self._path(key)
         with self._written(target, data) as temporary:
             try:
-                rename_no_replace(temporary, target)
+                _rename_no_replace(temporary, target)
             except FileExistsError:
                 return False
         return True
@@ -172,6 +177,39 @@ class LocalStore(CheckpointStore):
             for file in filter(_TEMPORARY.fullmatch, files):
                 _delete_if_abandoned(folder / file)
                 self._remove_empty(folder)
+
+
+def _rename_no_replace(temporary: Path, target: Path) -> None:
+    """Atomically give the file `temporary` the name `target`, unless `target` exists. `temporary` may remain.
+
+    A hard link does that in one step. exFAT, some SMB shares and many FUSE file systems have no hard links, but some of
+    them support a rename that does not replace its target.
+
+    Raises:
+        FileExistsError: `target` already exists.
+        ConfigurationError: The file system has neither hard links nor exclusive renames.
+        OSError: The operation failed for another reason.
+    """
+    try:
+        os.link(temporary, target)
+    except OSError as error:
+        if error.errno not in LACKING:
+            raise
+        _renameat2(temporary, target)
+
+
+def _renameat2(temporary: Path, target: Path) -> None:
+    """Rename a file with `RENAME_NOREPLACE`: see https://man7.org/linux/man-pages/man2/rename.2.html."""
+    rename = getattr(ctypes.CDLL(None, use_errno=True), "renameat2", None)  # C libraries other than glibc lack it
+    if rename is not None:
+        if rename(AT_FDCWD, os.fsencode(temporary), AT_FDCWD, os.fsencode(target), RENAME_NOREPLACE) == 0:
+            return
+        if (code := ctypes.get_errno()) not in LACKING:
+            raise OSError(code, os.strerror(code), str(target))
+    raise ConfigurationError(
+        f"the file system of {target.parent} has neither hard links nor exclusive renames, by which several hosts find "
+        f"out whether they share it: write checkpoints to another folder, or to a bucket by its URL"
+    )
 
 
 def _unless_gone(error: OSError) -> None:

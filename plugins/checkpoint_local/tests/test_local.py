@@ -10,8 +10,7 @@ import time
 
 import pytest
 
-from orch_checkpoint_local import exclusive_rename
-from orch_checkpoint_local.store import FOREIGN_UNTOUCHED_S, UNTOUCHED_S, LocalStore
+from orch_checkpoint_local.store import FOREIGN_UNTOUCHED_S, LACKING, UNTOUCHED_S, LocalStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.plugins import Plugins
 from orch_core.testing.checkpoint import CheckpointSuite
@@ -52,7 +51,7 @@ class TestPoorFileSystem(TestLocalStore):
 
 @pytest.mark.usefixtures("poor")
 def test_without_exclusive_renames_a_sentence_names_the_folder(tmp_path, monkeypatch):
-    monkeypatch.setattr(exclusive_rename, "LACKING", exclusive_rename.LACKING | {errno.EEXIST})
+    monkeypatch.setattr("orch_checkpoint_local.store.LACKING", LACKING | {errno.EEXIST})
     store = LocalStore(tmp_path)
     store.put("once", b"first")
     with pytest.raises(ConfigurationError, match=f"{tmp_path} has neither hard links nor exclusive renames"):

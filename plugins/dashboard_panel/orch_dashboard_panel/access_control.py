@@ -8,10 +8,13 @@
 """
 
 import asyncio
+import contextlib
 import html
 import ipaddress
+import os
 import re
-from collections.abc import Collection
+import struct
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qs, urlencode, urlsplit
@@ -21,7 +24,6 @@ from starlette.requests import cookie_parser
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from orch_dashboard_panel import local_peer
 from orch_dashboard_panel.receiver import HOW_TO_SEND, SIGNALS, kind_of, may_send, refusal
 from orch_dashboard_panel.tokens import COOKIE, FILE, Grant, Tokens
 
@@ -37,6 +39,12 @@ TOKEN_PROMPT: Final = Path(__file__).parent / "pages" / "asking.html"
 HOW_TO_ASK: Final = f"This dashboard needs the token in .orch/JOB/{FILE}, as the header Authorization: Bearer TOKEN."
 NOT_VALID: Final = "That token is not valid here. A printed token expires when its dashboard ends."
 NOT_THE_OWNER: Final = "That token works only for the job's owner, on the dashboard's host or through an SSH tunnel."
+
+SOCKET_TABLES: Final = ("/proc/net/tcp", "/proc/net/tcp6")  # an IPv6 socket can also connect to an IPv4 address
+ESTABLISHED: Final = "01"
+ROOT: Final = 0
+
+Endpoint = tuple[str, int]
 
 
 class Guard:
@@ -119,7 +127,38 @@ def is_loopback(host: str) -> bool:
 async def _applies(grant: Grant, scope: Scope) -> bool:
     if not grant.needs_owner:
         return True
-    return await asyncio.to_thread(local_peer.is_owner, tuple(scope["client"]), tuple(scope["server"]))
+    return await asyncio.to_thread(is_owner, tuple(scope["client"]), tuple(scope["server"]))
+
+
+def is_owner(client: Endpoint, server: Endpoint) -> bool:
+    """Return whether this process's user or root holds the client's end of the connection from `client` to `server`.
+
+    Root can read the job's files anyway, and runs port forwarders such as that of Kubernetes. The result is False for
+    a client on another host. It is also False for a closed socket, which the kernel attributes to root.
+    """
+    port = f":{client[1]:04X} "
+    for line in _sockets():
+        if port not in line:
+            continue
+        _, local, remote, state, _, _, _, user, *_ = line.split()
+        if state == ESTABLISHED and (_endpoint(local), _endpoint(remote)) == (client, server):
+            return int(user) in (os.geteuid(), ROOT)
+    return False
+
+
+def _sockets() -> Iterator[str]:
+    """Yield the lines of the kernel's tables of TCP sockets."""
+    for table in SOCKET_TABLES:
+        with contextlib.suppress(OSError), open(table) as lines:
+            yield from lines
+
+
+def _endpoint(text: str) -> Endpoint:
+    """Parse ``ADDRESS:PORT`` in hexadecimal digits. The address consists of 32-bit words in the host's byte order."""
+    digits, _, port = text.partition(":")
+    words = struct.iter_unpack(">I", bytes.fromhex(digits))
+    address = ipaddress.ip_address(b"".join(struct.pack("=I", *word) for word in words))
+    return str(getattr(address, "ipv4_mapped", None) or address), int(port, 16)
 
 
 def _ask_for_token(scope: Scope, reason: str) -> Response:

@@ -7,15 +7,20 @@ level of access, and the visitor's token selects it.
 
 import asyncio
 import contextlib
+import gzip
 import importlib.util
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
 
 from fastapi import FastAPI, HTTPException, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import HTMLResponse
+from starlette.datastructures import Headers
 from starlette.requests import HTTPConnection
+from starlette.responses import FileResponse, Response
+from starlette.staticfiles import StaticFiles
+from starlette.types import Scope
 from websockets.asyncio.client import ClientConnection, unix_connect
 from websockets.exceptions import WebSocketException
 from websockets.typing import Subprotocol
@@ -24,7 +29,6 @@ from orch_dashboard_panel import freed_memory, page_data
 from orch_dashboard_panel.access_control import ACCESS
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.pages_process import DATA_SOCKET, LOG, PATH_HEADER, PagesProcess
-from orch_dashboard_panel.static_files import CompressedFiles
 from orch_dashboard_panel.tasks import wait_for_any
 
 RESPONSE_TIMEOUT_S = 120.0  # enough to import Panel and read all jobs on a busy machine
@@ -36,6 +40,8 @@ HEADERS: Final = {
     " frame-ancestors 'none'; base-uri 'self'",
     "X-Content-Type-Options": "nosniff",
 }
+
+FILES_KEPT = 32  # a visit needs about a dozen, which have 1 MiB together
 
 
 class PagesProxy:
@@ -122,6 +128,26 @@ class PagesProxy:
             if counted is not None:
                 self._board.feed.leave(counted)
             freed_memory.release()
+
+
+class CompressedFiles(StaticFiles):
+    """A static file server that gzips scripts and style sheets once and caches the result, so pages load faster."""
+
+    async def get_response(self, path: str, scope: Scope) -> Response:
+        response = await super().get_response(path, scope)
+        if scope["query_string"].startswith(b"v="):  # Bokeh and Panel put their versions into the address
+            response.headers["Cache-Control"] = "private, max-age=31536000, immutable"
+        takes_gzip = "gzip" in Headers(scope=scope).get("accept-encoding", "")
+        if not (takes_gzip and path.endswith((".js", ".css")) and isinstance(response, FileResponse)):
+            return response
+        body = await asyncio.to_thread(_compress, Path(response.path), response.headers["etag"])
+        encoded = {"content-encoding": "gzip", "content-length": str(len(body)), "vary": "Accept-Encoding"}
+        return Response(body, headers={**response.headers, **encoded})
+
+
+@lru_cache(FILES_KEPT)
+def _compress(file: Path, _version: str) -> bytes:
+    return gzip.compress(file.read_bytes(), compresslevel=1)
 
 
 def _folder(package: str) -> Path:

@@ -10,8 +10,7 @@ from google.rpc.status_pb2 import Status
 from starlette.testclient import TestClient
 from starlette.websockets import WebSocketDisconnect
 
-from orch_dashboard_panel import local_peer
-from orch_dashboard_panel.access_control import Guard
+from orch_dashboard_panel.access_control import Guard, is_owner
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.job_client import Job
@@ -143,5 +142,5 @@ def test_a_closed_connection_is_nobodys():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with socket.create_connection(listener.getsockname()) as connection:
             ends = connection.getsockname(), connection.getpeername()
-            assert local_peer.is_owner(*ends)
-        assert not local_peer.is_owner(*ends)
+            assert is_owner(*ends)
+        assert not is_owner(*ends)

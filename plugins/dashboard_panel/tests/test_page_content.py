@@ -19,7 +19,6 @@ from orch_dashboard_panel.pages import Card, JobView, Line, Missing, app, explor
 from orch_dashboard_panel.pages.content import (
     confirmations,
     curves,
-    embedding_tables,
     header,
     job_summary,
     key_figures,
@@ -28,6 +27,7 @@ from orch_dashboard_panel.pages.content import (
     logged_grid,
     markers,
     membership,
+    processes,
     reach,
     steps,
     timelines,
@@ -326,14 +326,14 @@ def test_agents_on_one_machine_give_one_evenly_spaced_line():
 def test_the_card_of_tables_shows_each_servers_share_and_explains_missing_copies(view, missing, cell):
     blocks = {"blocks": 32, "rows": 110_000, "missing_copies": missing, "bytes_sent": 2048, "bytes_received": 3072}
     server = {"id": "s0.1", "host": "node1", "state": "member", "owned_bytes": 14 << 20, "blocks": blocks}
-    body, note = embedding_tables.holders(view(workers=[server]))
+    body, note = processes.holders(view(workers=[server]))
     cells = [text(found) for found in re.findall("<td.*?</td>", body)]
     assert cells == ["s0.1", "node1", "110,000", "14 MiB", "2 KiB", "3 KiB", cell]
     assert ("--bad" in body) == ("loses the steps" in note) == bool(missing)
 
 
 def test_a_job_without_tables_has_no_card_for_them(view):
-    assert embedding_tables.holders(view()) is None
+    assert processes.holders(view()) is None
 
 
 def phases(*rows):

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
-from orch_launch_kubernetes import manifests, own_pod, pod_status
+from orch_launch_kubernetes import manifests, pod_status
 from orch_launch_kubernetes.kubectl import Kubectl, NotFound, check_permissions
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
 from orch_launch_kubernetes.outputs import LAST_WORDS_S, Outputs
@@ -35,6 +35,9 @@ PULLED = "their image is being pulled, which can take minutes"
 NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")  # Kubernetes refuses a rule about any other name
 NODES = "jsonpath={.items[*].status.addresses[?(@.type=='InternalIP')].address}"
 SERVER = "jsonpath={.clusters[0].cluster.server}"
+
+OWN_POD = "ORCH_POD"  # the variable with the name of the pod that runs `orch run`; its host name may be another one
+EVICTION_ANSWER_S = 4.0  # the pod's grace period is running
 
 
 class Kubernetes(GroupLauncher):
@@ -103,7 +106,7 @@ class Kubernetes(GroupLauncher):
         self._has_taken_over = True
 
     def is_submitter_replaced(self) -> bool:
-        return bool(name := os.environ.get(own_pod.VARIABLE, "")) and own_pod.is_replaced(name)
+        return bool(name := os.environ.get(OWN_POD, "")) and is_pod_replaced(name)
 
     def exclude(self, machines: Collection[str]) -> None:
         self._excluded = {*filter(NODE_NAME.fullmatch, machines)}
@@ -270,6 +273,29 @@ class Kubernetes(GroupLauncher):
             return agent
         failing_s = time.monotonic() - self._failing_since.setdefault(name, time.monotonic())
         return replace(agent, state=None) if failing_s >= RETRY_S else agent
+
+
+def is_pod_replaced(name: str) -> bool:
+    """Return whether the pod `name` is being evicted, and its Job will start another one. Raises OrchError.
+
+    `orch run` receives SIGTERM both when its pod is evicted, and when the pod is deleted with its Job. Only an
+    eviction, a preemption or a node's shutdown gives the pod the condition DisruptionTarget, which Kubernetes sets
+    before it sends the signal.
+    """
+    kubectl = Kubectl((), EVICTION_ANSWER_S)  # the pod's own namespace, which need not be that of the workers
+    pod = json.loads(kubectl.run("get", "pod", name, "--output=json"))
+    owner = next((one for one in pod["metadata"].get("ownerReferences", []) if one["kind"] == "Job"), None)
+    if owner is None or "DisruptionTarget" not in _conditions(pod):
+        return False
+    job = json.loads(kubectl.run("get", "job", owner["name"], "--output=json"))
+    is_deleted = job["metadata"]["uid"] != owner["uid"] or "deletionTimestamp" in job["metadata"]
+    is_ending = job["spec"].get("suspend") or _conditions(job) & {"FailureTarget", "Failed"}
+    has_retries = job.get("status", {}).get("failed", 0) < job["spec"]["backoffLimit"]
+    return bool(has_retries and not is_deleted and not is_ending)
+
+
+def _conditions(item: Manifest) -> set[str]:
+    return {one["type"] for one in item.get("status", {}).get("conditions", []) if one["status"] == "True"}
 
 
 def _kubectl(options: Mapping[str, str], *names: str) -> Kubectl:

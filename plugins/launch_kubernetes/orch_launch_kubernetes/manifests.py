@@ -9,13 +9,13 @@ index runs once, and its failure leaves the others alone.
 
 import json
 import math
+import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import MACHINE, AgentCommand
-from orch_launch_kubernetes import storage_limits
 from orch_launch_kubernetes.kubectl import Kubectl
 
 CONTAINER = "orch"
@@ -52,6 +52,19 @@ RESOURCES = ("cpu", "memory", "ephemeral-storage")  # and huge pages, and those 
 GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"  # an annotation that ends with a container's name
 TEMPORARY = {"emptyDir", "ephemeral", "secret", "configMap", "projected", "downwardAPI", "image"}  # kinds of volumes
+
+STORAGE_RESOURCES = {
+    "ORCH_STORAGE_LIMIT": "limits.ephemeral-storage",
+    "ORCH_STORAGE_REQUEST": "requests.ephemeral-storage",
+}
+STORAGE_VOLUMES = "ORCH_STORAGE_VOLUMES"
+QUANTITY = re.compile(r"(\+?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?)([mkMGTPE]|[KMGTPE]i|)")
+UNITS = {
+    "m": 0.001,
+    "": 1,
+    **{letter: 1000**power for power, letter in enumerate("kMGTPE", 1)},
+    **{f"{letter}i": 1024**power for power, letter in enumerate("KMGTPE", 1)},
+}
 
 Manifest = dict[str, Any]
 
@@ -147,7 +160,7 @@ def job(
     container["args" if pod.get(KEEPS_ENTRYPOINT) else "command"] = [python, *argv[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
     machine = {"name": MACHINE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
-    storage = storage_limits.variables(made["spec"], container)
+    storage = storage_variables(made["spec"], container)
     container["env"] = [*variables, machine, *storage, *container.get("env", [])]
     resources = container.setdefault("resources", {})
     if "cpu" not in resources.get("limits", {}):  # otherwise the request defaults to the limit
@@ -184,6 +197,36 @@ def together(manifests: Sequence[Manifest], namespace: str | None) -> str:
 def selector(secret: str) -> str:
     """Return the kubectl option that selects all objects of the job whose Secret is named `secret`."""
     return "--selector=" + ",".join(f"{label}={value}" for label, value in _labels(secret).items())
+
+
+def storage_variables(spec: Manifest, container: Manifest) -> list[Manifest]:
+    """Return the `env` entries for `container` of the pod with this `spec`, except those that a template has set.
+
+    The variables tell the pod's checkpoint store how much it may write before the pod is evicted. A namespace or GKE
+    Autopilot may add a limit after orch has submitted the manifest, so the values come from the downward API. The
+    README of orch-checkpoint-local defines the variables.
+    """
+    sizes = {volume["name"]: _size_limit(volume) for volume in spec.get("volumes", [])}
+    mounts = {mount["mountPath"]: sizes.get(mount["name"]) for mount in container.get("volumeMounts", [])}
+    entries: list[Manifest] = [
+        {"name": name, "valueFrom": {"resourceFieldRef": {"resource": resource}}}
+        for name, resource in STORAGE_RESOURCES.items()
+    ]
+    entries.append({"name": STORAGE_VOLUMES, "value": json.dumps(mounts)})
+    taken = {entry["name"] for entry in container.get("env", [])}
+    return [entry for entry in entries if entry["name"] not in taken]
+
+
+def _size_limit(volume: Manifest) -> int | None:
+    """Return a volume's own limit in bytes, 0 if it has none, or None if it does not count as ephemeral storage."""
+    is_empty_dir = "emptyDir" in volume or volume.keys() == {"name"}  # the default kind
+    settings = volume.get("emptyDir") or {}
+    if not is_empty_dir or settings.get("medium"):
+        return None
+    quantity = QUANTITY.fullmatch(str(settings.get("sizeLimit") or 0))
+    if quantity is None:
+        raise ConfigurationError(f"the sizeLimit of the volume {volume['name']} should look like 20Gi")
+    return int(float(quantity[1]) * UNITS[quantity[2]])
 
 
 def _with_template(base: Manifest, file: str, kubectl: Kubectl) -> Manifest:

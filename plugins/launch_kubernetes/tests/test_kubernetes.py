@@ -17,8 +17,8 @@ from orch_checkpoint_local import pod_storage
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
 from orch_core.contracts.launch import MACHINE, AgentCommand, AgentState
 from orch_launch_kubernetes import launcher as module
-from orch_launch_kubernetes import storage_limits
 from orch_launch_kubernetes.launcher import Kubernetes
+from orch_launch_kubernetes.manifests import storage_variables
 from orch_launch_kubernetes.plugin import orch_make_launcher
 
 TOKEN = "0123456789abcdef0123456789abcdef"
@@ -612,6 +612,6 @@ def test_a_group_is_listed_for_a_user_who_may_not_patch_pods(site: Site) -> None
 )
 def test_a_pod_learns_its_storage_limit_and_which_volumes_count(source: dict[str, Any], size: int | None) -> None:
     container = {"volumeMounts": [{"name": "work", "mountPath": "/work"}]}
-    limit, _, volumes = storage_limits.variables({"volumes": [{"name": "work", **source}]}, container)
+    limit, _, volumes = storage_variables({"volumes": [{"name": "work", **source}]}, container)
     assert limit["valueFrom"] == {"resourceFieldRef": {"resource": "limits.ephemeral-storage"}}
     assert json.loads(volumes["value"]) == {"/work": size}

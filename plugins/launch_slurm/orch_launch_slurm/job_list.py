@@ -15,6 +15,7 @@ NEVER = float("-inf")
 ASK_S = 3.0  # polling more often would burden the Slurm controller
 QUIET_S = 60.0  # the interval grows by ASK_S for each QUIET_S without a change
 SLOWEST = 10  # the longest interval, in units of ASK_S
+PREEMPTION_ASK_S = 10.0
 
 logger = logging.getLogger(__name__)
 
@@ -122,6 +123,36 @@ class JobList:
         now = time.monotonic()
         self.asked_at = NEVER
         self.changed_at = now
+
+
+class Preemptions:
+    """A watch that sends SIGTERM to the agents of preempted jobs. It asks nothing of a cluster without preemption.
+
+    The signal lets an agent use the site's `GraceTime`. When that time begins, Slurm signals a job's steps but not its
+    batch script, which is what a single agent is.
+    """
+
+    def __init__(self, commands: Commands) -> None:
+        self._commands = commands
+        self._asked_at = NEVER
+        self._warned: set[str] = set()
+
+    def look(self, running: Collection[str]) -> None:
+        """Signal each of the `running` jobs once if it is being preempted. An agent ignores a repeated SIGTERM."""
+        if not running or time.monotonic() - self._asked_at < PREEMPTION_ASK_S or not self._commands.preempts:
+            return
+        self._asked_at = time.monotonic()
+        self._warned.intersection_update(running)
+        try:
+            printed = self._commands.run("squeue", "--noheader", "--all", "--me", "--Format=JobID:32,PreemptTime:32")
+            preempted = {
+                row[0] for line in printed.splitlines() if len(row := line.split()) == 2 and row[1][0].isdigit()
+            }
+            for number in sorted(preempted.intersection(running) - self._warned):
+                self._commands.run("scancel", "--quiet", "--ctld", "--batch", "--signal=TERM", number)
+                self._warned.add(number)
+        except OrchError as error:
+            logger.warning("event=preemption-not-checked why=%r", str(error))
 
 
 def _states(agents: Mapping[str, Job]) -> Mapping[str, str]:

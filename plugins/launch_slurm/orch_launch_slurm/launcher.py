@@ -25,10 +25,9 @@ from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
 from orch_launch_slurm import agent_script, groups, node_resources
 from orch_launch_slurm.commands import OF_CLUSTER, Commands
 from orch_launch_slurm.groups import job_of
-from orch_launch_slurm.job_list import PREFIX, JobList, interval_s
+from orch_launch_slurm.job_list import PREFIX, JobList, Preemptions, interval_s
 from orch_launch_slurm.options import checked, default_grace_s, gpus, warning_s
 from orch_launch_slurm.placement import Placement
-from orch_launch_slurm.preemptions import Preemptions
 
 SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
 NOT_FOR_NODES = ("Assoc", "BeginTime", "Dependency", "JobHeld", "PartitionDown", "PartitionInactive", "QOS")  # reasons

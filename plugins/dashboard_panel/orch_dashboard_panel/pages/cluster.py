@@ -12,7 +12,6 @@ from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, p
 from orch_dashboard_panel.pages.charts import BarCard, LineCard, PeriodBarCard
 from orch_dashboard_panel.pages.content import (
     confirmations,
-    embedding_tables,
     lines,
     lists,
     membership,
@@ -40,7 +39,7 @@ class Cluster(Page):
             Card("Who can reach whom", reach.connectivity, "✓: the row receives what the column sends", width=12),
             Workers(),
             Card("Coordinators", processes.coordinators),
-            Card("Embedding tables", embedding_tables.holders, width=12),
+            Card("Embedding tables", processes.holders, width=12),
             Card("Views", views, "changes of the list of workers in this run, newest first"),
             [
                 Card("Shards", processes.shards, "which worker computes which"),

@@ -11,11 +11,12 @@ from orch_core import plugins
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_replay.messages import Began, Ended, Message, Orders, StepSamples, StepValues, StoredState
-from orch_replay.probe import device_choice, sample_order
+from orch_replay.probe import device_choice
 from orch_replay.probe.debugger import Debugger
 from orch_replay.probe.inspector import Inspector
 from orch_replay.probe.state_comparison import StateComparison
 from orch_runtime.api.replay import OpenBatch, ReplaySession, Save, accelerator_kind
+from orch_runtime.api.training import IndexedLoader
 
 
 class Follower:
@@ -71,7 +72,7 @@ class Follower:
         if orders.witness:
             assert orders.lists_from is not None
             wanted = range(orders.lists_from, orders.stop)
-            fits = sample_order.predict(batch, self.session.cursor, wanted, Cursor.of(orders.witness), self._send)
+            fits = _predict_samples(batch, self.session.cursor, wanted, Cursor.of(orders.witness), self._send)
             self.end(Ended("" if fits else "the order of the samples cannot be predicted"))
 
     def step_ended(self, step: int, values: Mapping[str, float]) -> None:
@@ -134,3 +135,35 @@ class Follower:
         sys.stderr.flush()
         self._send(message)
         os._exit(0)
+
+
+def _predict_samples(
+    batch: OpenBatch, at: Cursor, steps: range, witness: Cursor, send: Callable[[StepSamples], None]
+) -> bool:
+    """Send the samples of `steps` as they are if each epoch is one loop over the loader of `batch`, which is at `at`.
+
+    Returns whether the prediction arrives at `witness`, the position that the job has recorded after those steps.
+    Otherwise it is wrong. A correct prediction saves computing the steps.
+    """
+    loader = batch.loader
+    if not isinstance(loader, IndexedLoader) or not loader.is_foreseeable or at.offset != batch.start or at.trip:
+        return False
+    epoch = at.epoch
+    start = batch.start
+    read = at.samples
+    order = loader.order
+    for step in range(batch.step, steps.stop):
+        if not order.batch(start):
+            epoch += 1
+            start = 0
+            order = loader.order_of(epoch, 0)
+        positions = order.batch(start)
+        if step in steps:
+            samples = order.samples[positions.start : positions.stop]
+            send(StepSamples(step, epoch, tuple(samples.tolist() if hasattr(samples, "tolist") else samples)))
+        start = positions.stop
+        read = read + len(positions)
+    if (witness.epoch, witness.offset) == (epoch + 1, 0) and not order.batch(start):
+        is_same_order = witness.reads == order.checksum or witness.reads == loader.order_of(epoch + 1, 0).checksum
+        return is_same_order and witness.samples == read
+    return (witness.epoch, witness.offset, witness.samples, witness.reads) == (epoch, start, read, order.checksum)

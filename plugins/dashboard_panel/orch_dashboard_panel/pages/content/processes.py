@@ -1,4 +1,4 @@
-"""The tables of workers, coordinators and shards, and in a large job those of hosts and outliers."""
+"""The tables of workers, coordinators, shards and embedding tables, and in a large job those of hosts and outliers."""
 
 from collections import Counter
 from typing import Final
@@ -35,6 +35,12 @@ HUES: Final = {"member": "ok", "leader": "leader", "follower": "text", "gone": "
 HUES.update(starting="info", ready="info", leaving="warn", unreachable="bad")
 PROBLEM_HUES: Final = {"dead": "bad", "cut off": "bad", "joining": "info", "leaving": "info"}
 ANSWERS: Final = {True: colored("yes", "ok"), False: colored("no", "bad"), None: colored(DASH, "dim")}
+
+HOLDER_HEADS = "process|host|rows|memory|sent per step|received per step|missing copies"
+ABOUT_HOLDERS = "memory includes the optimizer's state"
+ABOUT_MISSING_COPIES = (
+    "copies are missing: if the last holder of a block dies, the job loses the steps since its checkpoint"
+)
 
 
 @shared
@@ -153,6 +159,26 @@ def hosts(job: JobView) -> CaptionedHtml | None:
     passes = ", ".join(f"{word} {format_duration(ms / 1000)}" for word, ms in summary["pass_ms"].items())
     body = table("host|slots|members|longest pass|CPU|memory|fullest GPU|problems", rows, no_workers_reason(job))
     return CaptionedHtml(body, f"{len(rows)}, problems first{passes and f'; pass: {passes}'}")
+
+
+@shared
+def holders(job: JobView) -> CaptionedHtml | None:
+    """Return each process's rows, memory, traffic and missing copies, or None in a job without embedding tables."""
+    rows = []
+    note = ABOUT_HOLDERS
+    for worker in shown_workers(job):
+        if not (blocks := worker.get("blocks")):
+            continue
+        sizes = (worker.get("owned_bytes"), blocks["bytes_sent"], blocks["bytes_received"])
+        missing = count(blocks["missing_copies"])
+        if blocks["missing_copies"]:
+            missing = tag(f"{missing} missing", "bad")
+            note = ABOUT_MISSING_COPIES
+        cells = (count(blocks["rows"]), *map(size, sizes), missing)
+        rows.append(row(bold(worker["id"]), dim(worker["host"]), *map(number, cells)))
+    if not rows:
+        return None
+    return CaptionedHtml(table(HOLDER_HEADS, rows), f"on the chosen host; {note}" if job.is_large else note)
 
 
 def _chosen_host(job: JobView) -> str:

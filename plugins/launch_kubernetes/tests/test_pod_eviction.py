@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from orch_launch_kubernetes import own_pod
+from orch_launch_kubernetes.kubectl import Kubectl
+from orch_launch_kubernetes.launcher import is_pod_replaced
 
 EVICTED = {"conditions": [{"type": "DisruptionTarget", "status": "True"}]}
 POD = {"metadata": {"ownerReferences": [{"kind": "Job", "name": "vision", "uid": "1"}]}, "status": EVICTED}
@@ -28,5 +29,5 @@ JOB = {"metadata": {"uid": "1"}, "spec": {"backoffLimit": 6}, "status": {"failed
 def test_only_an_evicted_pod_of_a_job_that_continues_is_replaced(monkeypatch, pod, job, is_replaced):
     objects = {("pod", "vision-a"): POD | pod, ("job", "vision"): JOB | job}
     monkeypatch.setattr("shutil.which", lambda name: name)
-    monkeypatch.setattr(own_pod.Kubectl, "run", lambda _, verb, kind, name, form: json.dumps(objects[kind, name]))
-    assert own_pod.is_replaced("vision-a") is is_replaced
+    monkeypatch.setattr(Kubectl, "run", lambda _, verb, kind, name, form: json.dumps(objects[kind, name]))
+    assert is_pod_replaced("vision-a") is is_replaced
