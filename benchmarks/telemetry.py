@@ -35,7 +35,10 @@ from typing import Any
 
 from orch_runtime.local import proc
 from orch_testing.live import LiveJob
-from orch_testing.otlp import Receiver
+
+sys.path.append(str(Path(__file__).parents[1]))
+
+from tests.support.otlp_receiver import Receiver
 
 SCRIPT = Path(__file__).parent / "workloads" / "endless_mlp.py"
 WARM_STEPS = 100  # skipped, to exclude one-time costs

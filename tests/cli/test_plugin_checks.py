@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from orch_testing.otlp import Receiver
 from tests.support.generated_plugins import GeneratedPackage
 from tests.support.manual import TREE, example
+from tests.support.otlp_receiver import Receiver
 
 pytestmark = pytest.mark.slow
 

@@ -25,9 +25,9 @@ from orch_runtime.protocol.leader import leader_state
 from orch_runtime.protocol.leader import next_cluster_state as cluster
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, Observed
 from orch_runtime.protocol.leader.pluggable_rules import Rules
-from orch_testing.consensus_fake import FakeCluster
 from orch_testing.polling import await_until
 from tests.support.control import worker_status
+from tests.support.fake_consensus import FakeCluster
 
 C0, C1 = CoordinatorId("c0"), CoordinatorId("c1")
 SPEC = JobSpec(JobName("test"), workers=1, max_workers=1)

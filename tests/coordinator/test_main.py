@@ -27,9 +27,9 @@ from orch_runtime.messages.status import Phase
 from orch_runtime.rpc import client
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.status_types import StatusJson
-from orch_testing.consensus_fake import FakeCluster, FakeConsensus
 from orch_testing.polling import wait_until
 from tests.support.control import HANG_S, worker_status
+from tests.support.fake_consensus import FakeCluster, FakeConsensus
 
 TOKEN = "a secret"
 MODULE = "orch_runtime.coordinator.main"

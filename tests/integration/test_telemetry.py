@@ -10,7 +10,7 @@ import pytest
 
 from orch_core import telemetry
 from orch_testing.live import LiveJob, plain_weights
-from orch_testing.otlp import Receiver, Span
+from tests.support.otlp_receiver import Receiver, Span
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ALL = {"w0.1", "w1.1", "w2.1"}

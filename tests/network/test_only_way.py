@@ -17,7 +17,6 @@ EXCEPTIONS = {  # these files open no connection between a job's hosts
     "plugins/dashboard_panel/orch_dashboard_panel/lingering.py": {"bind", "socket"},
     "plugins/launch_ray/orch_launch_ray/helper_client.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
-    "plugins/testing/orch_testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
     "plugins/runtime/orch_runtime/worker/internals/split_by_rank.py": {"bind"},  # inspect.Signature.bind
     "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind

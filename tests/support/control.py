@@ -29,8 +29,8 @@ from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import Decide
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.rpc import wire
-from orch_testing.consensus_fake import FakeCluster
 from orch_testing.polling import await_until, hang_limit
+from tests.support.fake_consensus import FakeCluster
 
 HANG_S = hang_limit(30.0)
 TOKEN = "a secret of 32 bytes, or nearly so"

@@ -9,8 +9,8 @@ import pytest
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.plugins import FLUSH_S
-from orch_testing.otlp import Receiver
 from orch_testing.polling import hang_limit
+from tests.support.otlp_receiver import Receiver
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from orch_core import telemetry
-from orch_testing.otlp import Receiver
+from tests.support.otlp_receiver import Receiver
 
 PROGRAM = """
 import json, logging, os, random, sys, time
@@ -260,7 +260,7 @@ while exporter._loop.failures < 2:
     assert said["untouched"]
 
 
-def test_what_waited_for_a_receiver_comes_when_it_is_there(free_port):
+def test_what_waited_for_a_receiver_comes_when_it_is_there(free_port, pytestconfig):
     """Spans and events stay queued, up to the limit, while the receiver is unreachable."""
     body = f"""
 import threading
@@ -268,7 +268,8 @@ deadline = time.monotonic() + 30
 while exporter._loop.failures < 1:
     assert time.monotonic() < deadline
     time.sleep(0.01)
-from orch_testing.otlp import Receiver
+sys.path.append({str(pytestconfig.rootpath)!r})
+from tests.support.otlp_receiver import Receiver
 with Receiver(grpc_port={free_port}) as receiver:
     while not (receiver.spans and receiver.events):
         assert time.monotonic() < deadline

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from orch_testing.otlp import Receiver
+from tests.support.otlp_receiver import Receiver
 from torchrun_jobs import DDP, JOB, OURS, PATIENCE_S, RESTARTS, THEIRS, Command, Here, events, run, summary, unkillable
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
