@@ -52,12 +52,12 @@ def means(samples: Sequence[Sample]) -> dict[int, float]:
     return {size: statistics.fmean(time for workers, time in samples if workers == size) for size in sizes}
 
 
-def speed_up_range(samples: Sequence[Sample], workers: int, seed: int = 1) -> tuple[float, float]:
+def speed_up_range(samples: Sequence[Sample], workers: int) -> tuple[float, float]:
     """Return a bootstrap interval (10th to 90th percentile) for the predicted speed-up with `workers`.
 
     The interval shows the effect of measurement noise, not whether the model is right.
     """
-    chance = random.Random(seed)
+    chance = random.Random(1)
     by_size = [[s for s in samples if s[0] == size] for size in means(samples)]
     drawn = sorted(
         fit([one for group in by_size for one in chance.choices(group, k=len(group))]).speed_up(workers)

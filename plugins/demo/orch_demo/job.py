@@ -13,7 +13,7 @@ from typing import Any
 from orch_core.contracts.event_kinds import EventKind
 from orch_demo import step_log
 from orch_testing.die_with_parent import end_with_parent
-from orch_testing.live import Hung, LiveJob, kill_marked, members
+from orch_testing.live import Hung, LiveJob, is_full, kill_marked
 
 SCRIPT = Path(__file__).parent / "script" / "train.py"
 SEED = 7
@@ -114,11 +114,6 @@ def events_of(folder: Path, kind: EventKind) -> list[dict[str, Any]]:
     path = folder / "events.jsonl"
     whole = path.read_text().rpartition("\n")[0] if path.exists() else ""  # the last line may be half written
     return [event for event in map(json.loads, whole.splitlines()) if event["kind"] == kind]
-
-
-def is_full(status: Status, workers: int) -> bool:
-    living = [w for w in status["workers"] if w["state"] != "gone"]
-    return len(members(status)) == len(living) == workers and status["formed"] == status["view"]["number"]
 
 
 def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[str, Any], list[step_log.Entry]]:

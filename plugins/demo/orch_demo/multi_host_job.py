@@ -4,12 +4,11 @@ import json
 import os
 import re
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any
 
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.network import PROXY, links
@@ -17,30 +16,17 @@ from orch_demo import step_log
 from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
 from orch_demo.network_relays import Relays
 from orch_testing import netns
-from orch_testing.live import Hung
+from orch_testing.live import ORCH, Hung
 
 HOSTS = ("a", "b", "c")
 JOB = "split"
 DESK = "desk"
 PORTS = "4711,4712"
 ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
-ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 POLL_S = 0.05
 ADDRESS = re.compile(r"^dashboard of job \S+: (\S+)", re.MULTILINE)
 
-
-class Network(Protocol):
-    """The common interface of :class:`netns.Hosts` and :class:`Relays`."""
-
-    def __enter__(self) -> Self: ...
-
-    def __exit__(self, *error: Any) -> None: ...
-
-    def __getitem__(self, name: str) -> Any: ...
-
-    def isolate(self, names: Collection[str]) -> None: ...
-
-    def heal(self) -> None: ...
+type Network = netns.Hosts | Relays
 
 
 def network(*, visible: bool) -> tuple[Network, str]:

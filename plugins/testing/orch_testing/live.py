@@ -34,7 +34,7 @@ REFERENCES = "ORCH_TEST_REFERENCES"
 HANG_S = hang_limit(120.0)
 ENDING_S = hang_limit(5.0)  # for the other processes of a job, once `orch run` has exited
 POLL_S = 0.1  # each status costs the test and the coordinators several milliseconds
-_ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")  # like `orch`, without the working directory's modules
+ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")  # like `orch`, without the working directory's modules
 
 
 class Refused(AssertionError):
@@ -112,7 +112,7 @@ class LiveJob:
         }
         cut = [] if shards is None else ["--shards", str(shards)]
         given = ["--workers", str(workers), "--seed", str(seed), *cut, *options]
-        self.command = [*_ORCH, "run", "--job", name, "--summary", str(self.summary_path), *given, str(script), *args]
+        self.command = [*ORCH, "run", "--job", name, "--summary", str(self.summary_path), *given, str(script), *args]
         self.process: subprocess.Popen[bytes] | None = None
         self.inspector: Inspector | None = None
         self.began = 0.0
@@ -249,8 +249,7 @@ class LiveJob:
         """
 
         def is_settled(status: dict[str, Any]) -> bool:
-            living = [w for w in status["workers"] if w["state"] != "gone"]
-            if not len(members(status)) == len(living) == count or status["formed"] != status["view"]["number"]:
+            if not is_full(status, count):
                 return False
             found = {*self.workers()}
             own = {pid for pid in found if _parent(pid) not in found}  # data loaders are forks of workers
@@ -293,7 +292,7 @@ class LiveJob:
         Raises:
             Refused: If the subcommand fails.
         """
-        command = [*_ORCH, *argv, "--job", self.name]
+        command = [*ORCH, *argv, "--job", self.name]
         done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=timeout_s, check=False)
         if done.returncode != 0:
             raise Refused(f"orch {' '.join(argv)} ended with {done.returncode}: {done.stderr}")
@@ -389,6 +388,12 @@ def members(status: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the rows in `status` of the live workers that are members of the current view and are not leaving."""
     present = {m["worker"] if isinstance(m, dict) else m for m in (status.get("view") or {}).get("members", ())}
     return [w for w in status["workers"] if w["id"] in present and w["state"] == "member" and w["pid"]]
+
+
+def is_full(status: Mapping[str, Any], count: int) -> bool:
+    """Return whether `status` shows exactly `count` members in a formed view, and no other live worker."""
+    living = [w for w in status["workers"] if w["state"] != "gone"]
+    return len(members(status)) == len(living) == count and status["formed"] == status["view"]["number"]
 
 
 def leader(status: Mapping[str, Any]) -> dict[str, Any] | None:

@@ -6,7 +6,6 @@ import shlex
 import shutil
 import signal
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -25,7 +24,7 @@ from orch_demo.corruptible_dataset import Samples
 from orch_demo.fillable_disk import SmallDisk
 from orch_demo.job import SCRIPT, SEED, Job, of_the_user
 from orch_demo.scenario_context import Scenario, Stage
-from orch_testing.live import LiveJob, members
+from orch_testing.live import ORCH, LiveJob, members
 
 NAME = "night"
 WORKERS = 3
@@ -37,7 +36,6 @@ SHORT_TIMEOUT_S = 6  # likewise
 DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
 UNWRITTEN = "could not write"
 SCRIPTS = ("night.py", "train.py")
-ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 
 
 def play(stage: Stage) -> None:

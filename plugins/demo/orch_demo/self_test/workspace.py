@@ -13,13 +13,12 @@ from pathlib import Path
 from typing import Any, Self
 
 from orch_demo.claims import Claim
-from orch_demo.job import SEED, is_full, of_the_user
+from orch_demo.job import SEED, of_the_user
 from orch_demo.self_test.machine import Machine
 from orch_demo.self_test.settings import KILL_NOTICE, KILL_REQUEST, RESULT, Settings
-from orch_testing.live import Hung, LiveJob, Refused, kill_marked, members
+from orch_testing.live import ORCH, Hung, LiveJob, Refused, is_full, kill_marked, members
 
 SCRIPTS = Path(__file__).parent / "scripts"
-ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 #: The variables that name where libraries keep temporary files and caches.
 CACHES = ("TMPDIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH", "HF_HOME")
 VARIABLES = {
