@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import batched
 from typing import Any
 
 import orjson
@@ -65,13 +65,13 @@ def steps_as_csv(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[str]
     Missing values are empty cells.
     """
     yield csv_lines([["step", "time", *map(column, names)]])
-    for batch in batched(steps, BATCH_ROWS):
+    for batch in batched(steps, BATCH_ROWS, strict=False):
         yield csv_lines([one.step, iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in batch)
 
 
 def steps_as_json(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
     """Yield one JSON line per training step, with its number, its time, and the logged values listed in `names`."""
-    for batch in batched(steps, BATCH_ROWS):
+    for batch in batched(steps, BATCH_ROWS, strict=False):
         rows = (
             {"step": one.step, "time": iso(one.at_s), **{column(n): one.values.get(n) for n in names}} for one in batch
         )
@@ -89,12 +89,6 @@ def steps_as_array(steps: Iterable[Logged], names: Sequence[str]) -> Iterator[by
 def column(name: str) -> str:
     """Return the column name for a logged value. "step" and "time" are reserved, so they get the prefix "logged_"."""
     return f"logged_{name}" if name in ("step", "time") else name
-
-
-def batched(steps: Iterable[Logged], size: int) -> Iterator[list[Logged]]:
-    remaining = iter(steps)
-    while batch := list(islice(remaining, size)):
-        yield batch
 
 
 def _cell(value: float | None) -> float | None:

@@ -61,7 +61,7 @@ class Store:
 
         Returns None if the agent must not start, because it was cancelled or the job is not configured yet.
         """
-        if not self._settings or self._agents.get(name, {}).get("state", RUNNING) != RUNNING:
+        if not self._settings or self._has_ended(name):
             return None
         self._set(name, state=RUNNING, address=address)
         return self._settings
@@ -104,7 +104,7 @@ class Store:
 
     def end(self, name: str, state: str, note: str = "") -> None:
         """Record that an agent is ENDED or LOST, and add `note` to its output. Only the first call counts."""
-        if self._agents.get(name, {}).get("state", RUNNING) == RUNNING:
+        if not self._has_ended(name):
             self._write(name, note.encode())
             self._set(name, state=state)
 

@@ -16,12 +16,12 @@ import os
 import re
 import shlex
 import shutil
-import tempfile
 import time
 from collections.abc import Collection, Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
+from orch_core.filesystem import write_atomically
 from orch_launch_slurm import agent_script, groups, node_resources
 from orch_launch_slurm.commands import OF_CLUSTER, Commands
 from orch_launch_slurm.groups import job_of
@@ -204,9 +204,7 @@ class Slurm(GroupLauncher):
         self._outputs.mkdir(mode=0o700, parents=True, exist_ok=True)
         left_out = {*self._agent.environment, *self._agent.secret_names}
         shell = {name: value for name, value in self._commands.environment.items() if name not in left_out}
-        with tempfile.NamedTemporaryFile("w", dir=self._outputs, delete=False) as draft:  # only its owner can read it
-            json.dump(shell, draft)
-        os.replace(draft.name, self._environment_file)
+        write_atomically(self._environment_file, json.dumps(shell).encode(), mode=0o600)  # only its owner can read it
         self._is_prepared = True
 
     def _placement(self) -> Placement:

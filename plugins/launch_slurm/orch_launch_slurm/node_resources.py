@@ -6,13 +6,12 @@ has really allocated on its node, which does not depend on the form of the reque
 """
 
 import json
-import os
 import re
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from orch_core.filesystem import write_atomically
 from orch_launch_slurm.commands import Commands
 from orch_launch_slurm.options import gpus_in
 
@@ -51,9 +50,7 @@ class NodeResources:
         return cls(**json.loads(file.read_bytes()))
 
     def save(self, file: Path) -> None:
-        with tempfile.NamedTemporaryFile("w", dir=file.parent, delete=False) as draft:
-            json.dump(asdict(self), draft)
-        os.replace(draft.name, file)
+        write_atomically(file, json.dumps(asdict(self)).encode(), mode=0o600)
 
     def srun_options(self, node: str) -> Sequence[str]:
         """Return the options that give a step all of the job's GPUs on `node`.

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 
 from orch_core.contracts.errors import OrchError
 from orch_launch_slurm.commands import Commands, Job
@@ -47,7 +48,6 @@ class Placement:
         self._set_aside = set_aside
         asked = options.get("partition") or commands.environment.get("SBATCH_PARTITION", "")
         self._partitions = asked.split(",") if asked else []
-        self._found: Mapping[str, Node] | None = None
 
     def cpus_to_ask(self, processes: int) -> int | None:
         """Return `--cpus-per-task` for an agent, or None if the user or the site decides.
@@ -60,7 +60,7 @@ class Placement:
             return None
         shares = []
         with suppress(OrchError, ValueError):
-            shares = [one.cpus * wanted // one.gpus for one in self._nodes().values() if 0 < wanted <= one.gpus]
+            shares = [one.cpus * wanted // one.gpus for one in self._nodes.values() if 0 < wanted <= one.gpus]
         return max(processes, min([CPUS_PER_GPU * wanted, *shares]))
 
     def has_nodes(self, count: int) -> bool:
@@ -68,7 +68,7 @@ class Placement:
 
         A node that is out of service counts only if an agent fills it, since single jobs would then wait for it, too.
         """
-        nodes = self._nodes()
+        nodes = self._nodes
         unwanted = self.unwanted()
         wanted = gpus(self._options)
         if not any(node.gpus for node in nodes.values()):
@@ -79,14 +79,14 @@ class Placement:
 
     def unwanted(self) -> Sequence[str]:
         """Return the nodes that every job must exclude: those that the user excludes, and those that are set aside."""
-        known = {*self._nodes()} if self._set_aside else set()  # sbatch refuses a name that is not a node's
+        known = {*self._nodes} if self._set_aside else set()  # sbatch refuses a name that is not a node's
         return [*self._excluded_by_user(), *sorted(known.intersection(self._set_aside))]
 
     def exclusions(self, count: int, cpus: int, jobs: Collection[Job]) -> Sequence[Sequence[str]]:
         """Return the nodes to exclude for each of `count` new jobs with `cpus` processors, next to the run's `jobs`."""
         if "nodelist" in self._options or "nodefile" in self._options:
             return [self.unwanted()] * count
-        nodes = self._nodes()
+        nodes = self._nodes
         unwanted = self.unwanted()
         load = Counter(job.node for job in jobs if not job.has_ended)
         usable = [name for name, node in nodes.items() if node.idle_cpus >= cpus and name not in unwanted]
@@ -100,17 +100,16 @@ class Placement:
 
     def is_full(self) -> bool:
         """Return whether no node has room, so that a job would wait without its exclusion, too."""
-        return not any(node.idle_cpus for node in self._nodes().values())
+        return not any(node.idle_cpus for node in self._nodes.values())
 
     def lasting_exclusion(self, jobs: Collection[Job]) -> tuple[Sequence[str], bool]:
         """Return the nodes that a waiting job must still exclude, and whether some of them may become usable."""
-        lost = self._lost(self._nodes(), jobs)
+        lost = self._lost(self._nodes, jobs)
         return [*self.unwanted(), *lost], bool(lost or self._set_aside)
 
+    @cached_property
     def _nodes(self) -> Mapping[str, Node]:
-        if self._found is None:
-            self._found = dict(self._read_nodes())
-        return self._found
+        return dict(self._read_nodes())
 
     def _read_nodes(self) -> Iterator[tuple[str, Node]]:
         wanted = gpus(self._options)
