@@ -52,10 +52,8 @@ class Job:
         self.stands_in = stands_in
         try:
             described = json.loads((self.folder / DESCRIPTION).read_bytes())
-            name = str(described["job"])
-            token = str(described["token"])
-            self.name = name
-            self.token = token
+            self.name = str(described["job"])
+            self.token = str(described["token"])
             self.spec: dict[str, Any] = dict(described.get("spec") or {})
             self.coordinators_move = bool((self.spec.get("cluster") or {}).get("coordinators"))
             # this host's address for remote agents; "" if the job has none
@@ -221,10 +219,8 @@ class Job:
             stderr_text = asyncio.create_task(_last_line(process.stderr))
             try:
                 while line := await process.stdout.readline():
-                    status = json.loads(line)
-                    now = time.time()
-                    self.status = status
-                    self.status_at_s = now
+                    self.status = json.loads(line)
+                    self.status_at_s = time.time()
                     self._was_running |= self.is_running
                 if code := await process.wait():
                     logger.warning("event=no-status job=%s code=%d said=%r", self.name, code, await stderr_text)

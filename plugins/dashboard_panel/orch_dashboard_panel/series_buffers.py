@@ -87,9 +87,8 @@ class Columns:
         kept = self.all
         grown = np.empty((kept.shape[0], max(INITIAL_CAPACITY, (len(self) + count) * 3 // 2)))
         grown[:, : len(self)] = kept
-        length = len(self)
         self._cells = grown
-        self._end = length
+        self._end = len(self)
         self._begin = 0
 
 
@@ -178,10 +177,8 @@ class Ring:
         else:
             columns.append(rows)
         if rows[TIME, -1] > self.newest_s:
-            newest_s = float(rows[TIME, -1])
-            newest = float(rows[LAST, -1])
-            self.newest_s = newest_s
-            self.newest = newest
+            self.newest_s = float(rows[TIME, -1])
+            self.newest = float(rows[LAST, -1])
 
     def seal(self, tier: Tier, start_s: float, end_s: float) -> None:
         """Summarize the raw samples in [`start_s`, `end_s`) in windows of `tier.width_s` seconds, and store the result.

@@ -100,9 +100,8 @@ class Kubernetes(GroupLauncher):
         self._pod = json.loads(values[POD])
         environment = {name: value for name, value in values.items() if name not in (TOKEN, JOIN, POD)}
         self._agent = replace(self._agent, environment=environment)
-        outputs = Outputs(kubectl, self._agent.outputs, LAST_LINES)
         self._kubectl = kubectl
-        self._outputs = outputs
+        self._outputs = Outputs(kubectl, self._agent.outputs, LAST_LINES)
         self._has_taken_over = True
 
     def is_submitter_replaced(self) -> bool:

@@ -162,10 +162,8 @@ class Host:
         if not data and time.monotonic() - self._sent_at < REMIND_S:
             return False
         expected = self._sent + len(data)
-        sent = self._call("append", self._name, self._sent, data)
-        now = time.monotonic()
-        self._sent = sent
-        self._sent_at = now
+        self._sent = self._call("append", self._name, self._sent, data)
+        self._sent_at = time.monotonic()
         return len(data) == READ_SIZE or self._sent != expected
 
     def _call(self, method: str, *arguments: object) -> Any:

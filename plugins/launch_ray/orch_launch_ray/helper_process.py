@@ -83,9 +83,8 @@ class Cluster:
         `job` is the job's Ray namespace, and `outputs` is the folder for the agents' output. Without `copies_all`, only
         the end of an ended agent's output is copied, which explains a failed start.
         """
-        folder = Path(outputs)
         self._job = job
-        self._outputs = folder
+        self._outputs = Path(outputs)
         self._copies_all = copies_all
         self._actors.clear()
         self._addresses.clear()

@@ -244,13 +244,11 @@ class Allocation(Launcher):
         }
         if (nodes, steps) != (self._nodes, self._steps):
             self._changed_at = time.monotonic()
-        now = time.monotonic()
         self._nodes = nodes
         self._steps = steps
-        self._asked_at = now
+        self._asked_at = time.monotonic()
         self._started = {name: one for name, one in self._started.items() if name not in exited and one[0] in nodes}
 
     def _expect_change(self) -> None:
-        now = time.monotonic()
         self._asked_at = NEVER
-        self._changed_at = now
+        self._changed_at = time.monotonic()

@@ -120,9 +120,8 @@ class JobList:
         self._commands.run("scancel", "--quiet", "--ctld", f"--signal={name}", self._groups.steps[member])
 
     def _expect_change(self) -> None:
-        now = time.monotonic()
         self.asked_at = NEVER
-        self.changed_at = now
+        self.changed_at = time.monotonic()
 
 
 class Preemptions:

@@ -13,16 +13,7 @@ from orch_replay import legs
 from orch_replay.comparison import Comparison
 from orch_replay.job_record import JobRecord
 from orch_replay.legs import Leg
-from orch_replay.messages import (
-    BadUpdate,
-    Ended,
-    Inspection,
-    Message,
-    Orders,
-    StepSamples,
-    StepValues,
-    StoredState,
-)
+from orch_replay.messages import BadUpdate, Ended, Inspection, Message, Orders, StepSamples, StepValues, StoredState
 from orch_replay.sandboxed_leg import LegProcess
 
 Verdict = Literal["equal", "close", "different", "incomplete"]

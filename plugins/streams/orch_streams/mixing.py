@@ -83,15 +83,11 @@ class Mixed(ChainDataset):
             "read": [0] * count,
             "living": dict.fromkeys(range(count)),
         }
-        seed = state["seed"]
-        read = list(state["read"])
         self._loaded = None
-        self._seed = seed
-        self._read = read
-        living = list(state["living"])
-        unopened = dict(state["living"])
-        self._living = living
-        self._unopened = unopened
+        self._seed = state["seed"]
+        self._read = list(state["read"])
+        self._living = list(state["living"])
+        self._unopened = dict(state["living"])
         samples = {index: self._samples(index) for index in self._living}
         while self._living:
             chance = random.Random(self._seed + sum(self._read))

@@ -71,11 +71,9 @@ class Shuffled(IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         state = self._loaded or {"seed": drawn_seed(self._seed), "given": (-1, -1), "stream": (0, None)}
-        seed = state["seed"]
-        given = tuple(state["given"])
         self._loaded = None
-        self._seed = seed
-        self._given = given
+        self._seed = state["seed"]
+        self._given = tuple(state["given"])
         for due, number, sample in self._when_due(*state["stream"]):
             if (due, number) > self._given:
                 self._given = due, number

@@ -20,16 +20,7 @@ from pydantic import BaseModel
 
 from orch_core.curves.file_format import FOLDER
 from orch_dashboard_panel import metric_spelling_hints, recorded_curves, telemetry_export
-from orch_dashboard_panel.api.shared_types import (
-    LATEST_S,
-    MISSING,
-    REFUSED,
-    Json,
-    Moment,
-    PromQL,
-    Step,
-    seconds_or,
-)
+from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, REFUSED, Json, Moment, PromQL, Step, seconds_or
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.promql import Matrix, QueryError, QueryTimeout, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select

@@ -10,13 +10,7 @@ from orch_dashboard_panel.pages import logs
 from orch_dashboard_panel.pages.cards import Card, Page
 from orch_dashboard_panel.pages.content import history, job_summary, lists, markup
 from orch_dashboard_panel.pages.content.colors import RECOVERY
-from orch_dashboard_panel.pages.content.job_view import (
-    JobView,
-    Json,
-    Missing,
-    no_script_data_reason,
-    shared,
-)
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, no_script_data_reason, shared
 from orch_dashboard_panel.pages.content.markup import (
     CaptionedHtml,
     Html,

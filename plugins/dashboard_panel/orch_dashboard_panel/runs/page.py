@@ -188,9 +188,8 @@ class RunsPage(pn.viewable.Viewer):
                 chart.show(traces, self._smoothing.value or 0.0)
             if keys != [*self._charts]:
                 self._cards = {key: self._cards.get(key) or _card(key[0], chart) for key, chart in charts.items()}
-                cards = [*self._cards.values()]
                 self._charts = charts
-                self._grid[:] = cards
+                self._grid[:] = [*self._cards.values()]
             self._show_notice(NO_CURVES if self._selected and not self._metrics.options else "")
 
     def _show_tab(self) -> None:

@@ -162,7 +162,7 @@ def _predict_samples(
             samples = order.samples[positions.start : positions.stop]
             send(StepSamples(step, epoch, tuple(samples.tolist() if hasattr(samples, "tolist") else samples)))
         start = positions.stop
-        read = read + len(positions)
+        read += len(positions)
     if (witness.epoch, witness.offset) == (epoch + 1, 0) and not order.batch(start):
         is_same_order = witness.reads == order.checksum or witness.reads == loader.order_of(epoch + 1, 0).checksum
         return is_same_order and witness.samples == read

@@ -4,17 +4,7 @@ from typing import Final
 
 from orch_dashboard_panel.pages.content.colors import BLUE, JADE, ORANGE, RED, VIOLET, YELLOW
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared
-from orch_dashboard_panel.pages.content.markup import (
-    CaptionedHtml,
-    Html,
-    bold,
-    breakdown,
-    dim,
-    el,
-    join,
-    row,
-    table,
-)
+from orch_dashboard_panel.pages.content.markup import CaptionedHtml, Html, bold, breakdown, dim, el, join, row, table
 from orch_dashboard_panel.pages.content.units import (
     count,
     format_duration,
