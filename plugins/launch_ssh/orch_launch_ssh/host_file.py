@@ -1,6 +1,5 @@
 """The reader of host files, in the forms of Open MPI and DeepSpeed (`h1 slots=8`) and of MPICH (`h1:8`)."""
 
-import codecs
 import os
 import re
 from pathlib import Path
@@ -39,8 +38,8 @@ def read(file: str) -> dict[str, int | None]:
 
 def _text(file: str) -> str:
     try:
-        data = Path(os.path.expanduser(file)).read_bytes()
+        return Path(os.path.expanduser(file)).read_text("utf-8-sig")
     except OSError as error:
         raise ConfigurationError(f"the host file {file!r} cannot be read: {error.strerror}") from error
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return data.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    except UnicodeDecodeError as error:
+        raise ConfigurationError(f"the host file {file!r} cannot be read: save it as UTF-8") from error

@@ -25,7 +25,7 @@ def plan(text, *words):
     return cluster.target, cluster.per_host
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(
     "text",
     [
@@ -54,6 +54,13 @@ def test_the_job_records_the_hosts_and_fits_the_smallest():
     assert plan(unequal, "--workers=12", "--per-host=6") == ("h1,h2", 6)
     with pytest.raises(ConfigurationError, match="room for 8 of 12 workers"):
         plan(unequal, "--workers=12")
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_a_file_in_another_encoding_is_refused(encoding):
+    Path("hosts").write_text("h1 # Zürich\n", encoding)
+    with pytest.raises(ConfigurationError, match="save it as UTF-8"):
+        host_file.read("hosts")
 
 
 def test_a_missing_or_empty_file_is_refused():
