@@ -266,3 +266,12 @@ def test_a_job_that_ends_without_a_new_main_worker_leaves_the_last_whole_model(t
     assert ended.code != 0
     assert "died while it wrote best.pt, so orch has put the earlier version back" in ended.output, ended.output
     assert torch.load(tmp_path / "best.pt") == 4
+
+
+@pytest.mark.parametrize("step", thorough_except([10, 8, 6], [10]))
+def test_a_best_score_that_only_the_main_worker_has_is_not_lost_with_it(tmp_path, step):
+    keeps_best = "if run.is_main and epoch < best:\n    best = epoch\n    row(epoch)\n    torch.save(epoch, 'best.pt')"
+    ended = run_job(tmp_path, setup="best = 9", before_step=f"die({step})", after_epoch=keeps_best)
+    assert ended.code == 0, ended.output
+    assert (torch.load(tmp_path / "best.pt"), rows(tmp_path)) == (0, ["0"])
+    assert "only the last main worker had the values of best" in ended.output

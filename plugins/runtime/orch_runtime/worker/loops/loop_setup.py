@@ -113,6 +113,7 @@ class LoopSetup:
         trials = LoopTrials(steps, prepared, self._pass, mesh, seed.generator)
         whole_batch = WholeBatch(trials, self.guard, device, f"{setting.started_at} {setting.generation}")
         sliced = SlicedPasses(mesh, prepared, self._pass, self.guard, lambda: steps.ordered_calls)
+        tracking = ScriptTracking(prepared, [seed.generator], steps.exactness.note_loss)
         self.context = PassContext(
             setting.spec,
             steps,
@@ -127,8 +128,8 @@ class LoopSetup:
             InnerLoops(whole_batch),
             PortMistakes(result_warnings.warn),
             DoubleResume(steps, outputs.attempts),
-            ScriptTracking(prepared, [seed.generator], steps.exactness.note_loss),
-            MainCode(setting, bridge, steps, self.position, outputs),
+            tracking,
+            MainCode(setting, bridge, steps, self.position, outputs, tracking),
             Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
             mesh,
             sliced if mesh.ranks.size > 1 else None,

@@ -8,7 +8,8 @@ Three rules give it:
    code was *due*, because the script read ``run.is_main`` there. That record is part of the training state.
 3. A new main worker compares the two. If its predecessor has died before the end of due code, the workers have trained
    past the state that this code needs. So the job returns to a checkpoint from before it, and the repeated steps give
-   the same weights (`protocol/leader/missed_work.py`).
+   the same weights (`protocol/leader/missed_work.py`). It also returns to one if such code keeps values in variables,
+   such as the best score, and the new main worker has another worker's values.
 
 The search of the source only causes pauses and repetitions. Where it finds a test that orch cannot observe at run time,
 such as one of a copy of ``run.is_main``, the code after every point counts as due.
@@ -24,16 +25,23 @@ from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.ids import GlobalStep, slot_and_incarnation
 from orch_runtime.messages.status import MissedWork
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.script_tracking import ScriptTracking
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.main_progress import MainProgress, Reached
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
+from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 from orch_runtime.worker.step.step_driver import StepDriver
-from orch_runtime.worker.user_code.main_sites import find_sites, only_prints, own_files
+from orch_runtime.worker.user_code.main_sites import Site, find_sites, only_prints, own_files
+from orch_runtime.worker.variables.main_variables import changed_in
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 ATTRIBUTE = "is_main"
 COPY = re.compile(rf"(?<!\.)\b{ATTRIBUTE}\b|\.{ATTRIBUTE}\s*=(?!=)")  # a variable or another attribute of that name
+ONLY_ON_MAIN = (
+    "only the last main worker had the values of {names}. To lose no step with it, compute such values on every "
+    "worker, and only write files on the main one"
+)
 
 
 class MainCode:
@@ -49,7 +57,10 @@ class MainCode:
         steps: StepDriver,
         position: LoopPosition,
         outputs: ScriptOutputs,
+        tracking: ScriptTracking,
     ) -> None:
+        self._tracking = tracking
+        self._sites: list[Site] = []  # in training
         self._setting = setting
         self._bridge = bridge
         self._steps = steps
@@ -68,6 +79,11 @@ class MainCode:
     def _applies(self) -> bool:
         return self._position.is_own_loop and not self._setting.alone
 
+    @property
+    def is_at_top_of_epoch(self) -> bool:
+        """Whether the script has yet to fetch the present epoch's first batch, or to reach the job's position."""
+        return self._is_on_its_way or self._point.place is Place.EPOCH
+
     def declare(self, duties: MainDuties) -> None:
         """Tell the job which parts of the script must not run without a main worker. Duties only ever grow."""
         if duties > self.duties:
@@ -79,7 +95,7 @@ class MainCode:
         if not self._applies:
             return
         sites = find_sites(sys._getframe(), tests={ATTRIBUTE})
-        in_training = [site for site in sites if not site.follows_training]
+        in_training = self._sites = [site for site in sites if not site.follows_training]
         if in_training:
             has_copy = any(COPY.search("".join(linecache.getlines(file))) for file in own_files())
             self._is_always_due = has_copy or any(ATTRIBUTE not in site.asked for site in in_training)
@@ -116,6 +132,8 @@ class MainCode:
         if not is_first_batch:
             if (self._is_due or self._is_always_due) and not self._is_on_its_way:
                 self._steps.history.main_due = (self._run, *left)
+                if self._setting.place:
+                    self._tracking.note_main_code()
             self._is_due = False
         self._outputs.reach(self._point, is_announced=self._is_due or self._is_always_due)
         if not self._is_on_its_way:
@@ -135,6 +153,7 @@ class MainCode:
         self._is_on_its_way = False
         if self._applies and (progress := self._outputs.main_progress) is not None:
             self._make_up(progress)
+            self._recover_variables()
         self._record_progress()
 
     def _record_progress(self) -> None:
@@ -173,8 +192,21 @@ class MainCode:
             text = f"the main worker's code after step {point.step} is incomplete; a resume runs it again"
             print(f"orch: {text}", file=sys.stderr, flush=True)
 
+    def _recover_variables(self) -> None:
+        """Let the job return to a checkpoint, if only the last main worker had the values of some variables."""
+        is_ending = self._bridge.fails_at_end or self._bridge.news.is_stopped
+        if is_ending or not self._tracking.is_behind_main or not (names := ", ".join(changed_in(self._sites))):
+            return
+        if not self._setting.spec.main_timeout_s:
+            result_warnings.doubt(ONLY_ON_MAIN.format(names=names))
+            return
+        print(f"orch: {ONLY_ON_MAIN.format(names=names)}", file=sys.stderr, flush=True)
+        step = self._point.step
+        # A checkpoint that has given this state was written while the job had no main worker.
+        self.repeat(step, names, latest=step - self._steps.has_restored)
+
     def repeat(self, step: int, subjects: str, *, latest: int) -> None:
-        """Return to a checkpoint up to the step `latest`, because an adapter cannot make up for code after `step`."""
+        """Return to a checkpoint up to the step `latest`, because the code after `step` cannot be made up for."""
         progress = self._outputs.main_progress
         self._go_back(Reached() if progress is None else progress.earlier, step, subjects, latest)
 

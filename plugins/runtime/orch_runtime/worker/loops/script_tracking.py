@@ -96,6 +96,16 @@ class ScriptTracking:
         if self._before_inner_loop is not None:
             self._before_inner_loop.begin()
 
+    @property
+    def is_behind_main(self) -> bool:
+        """Whether this worker's variables lack what the main worker's own code may have changed."""
+        return self._state is not None and self._state.is_behind_main
+
+    def note_main_code(self) -> None:
+        """Note that the main worker, which is another one, has run code of its own."""
+        if self._state is not None:
+            self._state.is_behind_main = True
+
     def end_passes(self) -> None:
         """Note that the step is applied, so that the state no longer is that of its start."""
         if self._before_inner_loop is not None:

@@ -35,6 +35,7 @@ class FoundState(RebuiltState):
     Attributes:
         before_passes: Returns a context in which the variables are as before the present step's passes, and which
             yields whether they differ outside of it.
+        is_behind_main: Whether the main worker has run code of its own since these values last were the same as its.
     """
 
     def __init__(self, frame: FrameType, prepared: Prepared, restored_elsewhere: Iterable[Any]) -> None:
@@ -48,6 +49,7 @@ class FoundState(RebuiltState):
         self.objects.extend({}, (), (), [*parts, *registered, *restored_elsewhere])
         super().__init__(self.objects)
         self.before_passes: Callable[[], AbstractContextManager[bool]] = lambda: nullcontext(False)
+        self.is_behind_main = False
         self._at_epoch_start: dict[Path, Any] = {}
         self.begin_with(prepared)
         self._settings = _settings_checksum(frame, self._small)
@@ -86,6 +88,7 @@ class FoundState(RebuiltState):
     def state_dict(self) -> dict[str, Any]:
         with self.before_passes() as is_temporary:
             state = super().state_dict() | {"epoch start": self._at_epoch_start, "settings": self._settings}
+            state |= {"is behind main": self.is_behind_main}
             return dict(copied(state)) if is_temporary else state
 
     def _is_left_out(self, path: Path, entry: Entry) -> bool:
@@ -105,6 +108,7 @@ class FoundState(RebuiltState):
             # The top of the epoch has computed these from a later state than on the other workers.
             state = {**state, "defaults": [path for path in state["defaults"] if not _is_computed(state, path)]}
         self._at_epoch_start = dict(state["epoch start"])
+        self.is_behind_main = state.get("is behind main", False)
         super().load_state_dict(state)
 
 

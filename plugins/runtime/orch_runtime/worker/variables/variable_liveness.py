@@ -6,7 +6,7 @@ The call is typically `backward()`. Variables that the script reads after it mus
 import ast
 import functools
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from types import CodeType, FrameType
 from typing import Any
 
@@ -54,6 +54,14 @@ def _read_after(function: CodeType, at: Position, after: Position) -> frozenset[
     if any(_reads_by_name(node) and _end(node) > after for node in ast.walk(scope)):
         accesses |= {(name,) for name in _stored(scope)}
     return frozenset(accesses)
+
+
+def read_around(scope: ast.AST, statement: ast.stmt) -> set[str]:
+    """Return the variables whose values pass into `statement`, or from it to other code of its function `scope`."""
+    end = _end(statement)
+    repeated = (_reads([loop], (0, 0), set()) for loop in _loops_around(scope, end))
+    later = _reads(getattr(scope, "body", ()), end, set())
+    return {access[0] for access in chain(_reads([statement], (0, 0), set()), later, *repeated)}
 
 
 def unread_variables(frame: FrameType) -> frozenset[str]:
