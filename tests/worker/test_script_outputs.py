@@ -961,8 +961,10 @@ def test_repeated_rows_are_removed_from_a_log_that_another_workers_setup_has_jus
             Path("log").write_text("")
         job.reach(1)
         with unobserved():
+            with open("log", "r+") as log:  # that set-up has yet to write its first line
+                log.write("set-up\n")
             others.put_back([os.path.realpath("log")])
-    assert read("log") == "0\n"
+    assert read("log") == "0\nset-up\n"
 
 
 def test_a_setup_that_ends_before_its_loop_leaves_no_second_header(job):

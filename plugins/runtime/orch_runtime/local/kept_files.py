@@ -102,6 +102,15 @@ class KeptFiles:
                 paths += [fields["path"]] if fields["owner"].startswith(owner) else []
         return paths
 
+    @contextmanager
+    def backup_of(self, path: str) -> Iterator[str]:
+        """Return a context in which nobody restores `path`. It yields the file with its backup, or "" without one."""
+        if not (note := self._note(path)).exists():
+            yield ""
+            return
+        with locked(self._folder):
+            yield json.loads(note.read_bytes())["kept"] if note.exists() else ""
+
     def put_back(self, paths: Iterable[str], in_use: Collection[str] = ()) -> list[Returned]:
         """Restore the files at `paths` from their backups, and return a description of each outcome.
 

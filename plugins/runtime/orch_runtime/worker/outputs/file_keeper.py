@@ -4,7 +4,8 @@ A replacement worker runs the script again from the top, and may delete or overw
 """
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 
 from orch_core.contracts.errors import OrchError
 from orch_runtime.local.kept_files import Clash, KeptFiles, shown
@@ -48,10 +49,13 @@ class FileKeeper:
         """
         self._paths.update(self._files.abandoned(f"{os.path.dirname(self._owner[:-1])}/" if from_all else self._owner))
 
-    def take_back(self, paths: Collection[str]) -> None:
-        """Restore those of `paths` that any process has backed up, even one that is still in its set-up."""
-        self._paths.update(path for path in self._files.abandoned() if path in paths)
-        self.put_back()
+    def kept_by_others(self) -> list[str]:
+        """Return the paths whose data is in a backup. After :meth:`put_back`, those are other workers' backups."""
+        return self._files.abandoned()
+
+    def backup_of(self, path: str) -> AbstractContextManager[str]:
+        """See `KeptFiles.backup_of`."""
+        return self._files.backup_of(path)
 
     def put_back(self) -> list[str]:
         """Restore all files that are backed up, and return the paths of those that had been changed or deleted."""

@@ -14,7 +14,7 @@ import shutil
 import struct
 import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -103,45 +103,53 @@ class LogMarks:
             with suppress(OSError):
                 self._at_start[path] = os.stat(path)
 
-    def note_loop(self) -> None:
-        """Record the logs' sizes when the script reaches its loop. Only the first call counts."""
+    def note_loop(self, emptied: Callable[[], Collection[str]]) -> None:
+        """Record the logs' sizes when the script reaches its loop. Only the first call counts.
+
+        `emptied` returns the logs whose rows another worker's set-up has yet to put back.
+        """
         if self._sizes_at_loop is None:
             self._writers.find()
             self._writers.flush()
-            self._sizes_at_loop = {path: size_of(path) for path in self._at_start}
+            left_out = {*emptied()}
+            sizes = {path: size_of(path) for path in self._at_start}
+            self._sizes_at_loop = {path: sizes[path] for path in sizes.keys() - left_out - {*emptied()}}
 
-    def rewind(self, path: str, earlier: Reached) -> bool:
+    def rewind(self, path: str, earlier: Reached, data: str) -> bool:
         """Remove the rows of the log `path` that the job writes again from the present point on.
 
-        `earlier` is the last record of the previous main worker. Returns False if such rows may remain.
+        `earlier` is the last record of the previous main worker. `data` is the file that has the rows now, which may be
+        a backup. Returns False if such rows may remain.
         """
         if (at_start := self._at_start.get(path)) is None:
             return False
-        self._drop_repeated_top(path, earlier)
-        self._drop_repeated_header(path, at_start.st_size)
+        if data == path:
+            self._drop_repeated_top(path, earlier)
+            self._drop_repeated_header(path, at_start.st_size)
         marks = self._newest_first(path)
         base = last = next(marks, None)
         later_marks = 0
         while base is not None and base.point >= self.point:
             base = next(marks, None)
             later_marks += 1
-        if base is None or last is None or not (_fits(path, base) and _fits(path, last)):
-            is_rewritten = base is not None and last is not None and _fits(path, last)  # in place, like a status file
+        if base is None or last is None or not (_fits(data, base) and _fits(data, last)):
+            is_rewritten = base is not None and last is not None and _fits(data, last)  # in place, like a status file
             self.keep_rows(path)
-            return is_rewritten or (base is not None and size_of(path) <= base.size)  # a set-up may trim its log
+            return is_rewritten or (base is not None and size_of(data) <= base.size)  # a set-up may trim its log
         marked_at = self._marks_of(path).stat().st_mtime
         was_here = bool(later_marks) or earlier.point >= self.point
         has_unmarked_rows = last.is_open and at_start.st_mtime < max(earlier.at, marked_at) + UNMARKED_S
         stop = at_start.st_size if was_here and has_unmarked_rows else last.size
         try:
-            if base.size < stop <= size_of(path):
-                self._remove(path, base.size, stop)
+            if base.size < stop <= size_of(data):
+                self._remove(path, data, base.size, stop)
             marks_file = self._marks_of(path)
             os.truncate(marks_file, (size_of(str(marks_file)) // LAYOUT.size - later_marks) * LAYOUT.size)
         except OSError:
             return False
         # Whatever follows now belongs to the log, such as the rows of a predecessor that has died before this point.
-        self._write(path, base.point if was_here else max(base.point, earlier.point), size_of(path), is_open=False)
+        point = base.point if was_here else max(base.point, earlier.point)
+        self._write(path, point, size_of(data), is_open=False, data=data)
         return True
 
     def drop_repeated_headers(self) -> None:
@@ -167,22 +175,22 @@ class LogMarks:
                 if log.read(added_bytes) == os.pread(log.fileno(), added_bytes, size):
                     log.truncate(size)
 
-    def _remove(self, path: str, start: int, stop: int) -> None:
+    def _remove(self, path: str, data: str, start: int, stop: int) -> None:
         """Move the bytes from `start` to `stop` out of a log, and to the end of a file in the job's folder."""
         copy = self._outputs / REMOVED / os.path.basename(path)
         copy.parent.mkdir(exist_ok=True)
         lines = 0
-        with self._writers.rewritten([path]) as in_use, open(path, "r+b") as log:
+        with self._writers.rewritten([data]) as in_use, open(data, "r+b") as log:
             with open(copy, "ab") as removed:
                 for piece in _pieces(log, start, stop):
                     removed.write(piece)
                     lines += piece.count(b"\n")
-            with open(path, "rb") as rest:
+            with open(data, "rb") as rest:
                 rest.seek(stop)
                 log.seek(start)
                 shutil.copyfileobj(rest, log, PIECE_BYTES)
             if not (log.truncate() or in_use):  # a script may write a header only into a new file
-                os.unlink(path)
+                os.unlink(data)
         self.removed_bytes[path] = stop - start
         rows = "line" if lines == 1 else "lines"
         print(
@@ -203,13 +211,15 @@ class LogMarks:
                 step, epoch, place, *fields = LAYOUT.unpack(os.pread(file.fileno(), LAYOUT.size, number * LAYOUT.size))
                 yield Mark(Point(step, epoch, place), *fields)
 
-    def _write(self, path: str, point: Point, size: int, *, is_open: bool, is_first: bool = False) -> None:
+    def _write(
+        self, path: str, point: Point, size: int, *, is_open: bool, is_first: bool = False, data: str = ""
+    ) -> None:
         marks_file = self._marks_of(path)
         try:
             if is_first:
                 marks_file.parent.mkdir(exist_ok=True)
             with open(marks_file, "wb" if is_first else "ab", buffering=0) as file:
-                file.write(LAYOUT.pack(*point, size, _checksum(path, size), is_open))
+                file.write(LAYOUT.pack(*point, size, _checksum(data or path, size), is_open))
         except OSError:  # a full disk does not end training, and incomplete marks must not be used
             self.forget(path)
 

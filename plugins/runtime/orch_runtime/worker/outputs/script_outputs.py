@@ -25,7 +25,7 @@ from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, FailAtEnd, InterruptedBlock
 from orch_runtime.worker.outputs.log_marks import LogMarks
 from orch_runtime.worker.outputs.loop_points import Place, Point
-from orch_runtime.worker.outputs.main_progress import MainProgress
+from orch_runtime.worker.outputs.main_progress import MainProgress, Reached
 from orch_runtime.worker.outputs.once_appends import OnceAppends
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
 from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
@@ -291,8 +291,7 @@ class ScriptOutputs:
         if self._is_in_setup:
             with unobserved():
                 self._setup.put_back(also_for_others=self._block is not None)
-                self._take_logs_back()
-                self._logs.note_loop()
+                self._logs.note_loop(self._keeper.kept_by_others)
         else:
             self.advance()
             with unobserved():
@@ -529,16 +528,16 @@ class ScriptOutputs:
         self._training.repeats_until = earlier.point
         of_main = differences.main_only_files(record, Use.DIRECT | Use.LOG)
         direct = record.paths(Use.DIRECT | Use.LOG)
+        emptied = {*direct}.intersection(self._keeper.kept_by_others())
+        of_main += [path for path in emptied if not differences.has_other_writers(record, path)]
         # Running members may be appending to the logs of `run.once`.
         of_any_worker = {*record.paths(Use.LOG)} - {*direct} if self._position.has_restored() else ()
-        self._take_logs_back()
-        rewound = {path for path in (*of_main, *of_any_worker) if self._logs.rewind(path, earlier)}
+        rewound = {path for path in {*of_main, *of_any_worker} if self._rewind_log(path, earlier)}
         return [path for path in direct if path not in rewound and Use.REPEATED in record.use_of(path)]
 
-    def _take_logs_back(self) -> None:
-        """On the main worker, restore the logs that a slower worker's set-up has just emptied, before reading them."""
-        if self.main_progress is not None:
-            self._keeper.take_back({*self._record.paths(Use.LOG)})
+    def _rewind_log(self, path: str, earlier: Reached) -> bool:
+        with self._keeper.backup_of(path) as kept:  # a slower worker's set-up has just emptied the log
+            return self._logs.rewind(path, earlier, kept or path)
 
     def _observe(self, event: FileEvent) -> None:
         if not self._is_watching:
