@@ -645,7 +645,7 @@ class Training:
         test = InfluenceTest(self.session, self.collectives, calls, compute, merge if self.merges_results else None)
         self.session.note_trial()
         self.main_statements.is_in_trial = True
-        if test.run(self.ranks, is_possible=is_possible):
+        if test.run(self.ranks, is_possible=is_possible, has_passed=self.collectives.are_tested(calls)):
             self.collectives.mark_tested(calls)
         self.main_statements.is_in_trial = False
 

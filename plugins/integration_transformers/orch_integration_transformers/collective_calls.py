@@ -1,6 +1,7 @@
 """Accelerate's reduce, gather and broadcast functions on orch. See :mod:`orch_adapters.collectives`."""
 
 import math
+import pickle
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -26,7 +27,6 @@ from orch_adapters import (
     reduced,
 )
 from orch_integration_transformers.process_identity import is_alone, replace_function
-from orch_integration_transformers.training_loop_detection import is_for_main
 from orch_runtime.api.training import current
 from orch_runtime.api.variables import can_send
 
@@ -42,6 +42,7 @@ COVERS_ALL = (
     "the mean of a mean, but otherwise wrong by a factor of {ranks}: if the weights depend on it, use `orch torchrun`"
 )
 OWN_VALUE = "{call} leaves each of the {ranks} ranks its own value: if these can differ, use `orch torchrun`"
+NOT_SENT = "{call} leaves each worker its own value: if these can differ, call it after the optimizer's step"
 NO_SENDER = "the main worker has died before {call}, so the others lack its value: continue with `orch resume`"
 
 
@@ -71,7 +72,8 @@ class _Call:
         self.is_in_pass = self._collectives is not None and self._collectives.is_in_pass
         if self._collectives is not None and self.is_in_pass and package not in TRAINERS:
             self._collectives.has_seen_any = True
-        is_handled = name == "check_trigger" or (package in TRAINERS and not self.is_in_pass)
+        self.is_of_trainer = package in TRAINERS
+        is_handled = name == "check_trigger" or (self.is_of_trainer and not self.is_in_pass)
         self.needs_ranks = self._ranks > 1 and not is_handled
 
     def values_of_ranks(self, argument: Tensor) -> list[Tensor] | None:
@@ -94,8 +96,7 @@ class _Call:
         session = self._session
         if self.is_in_pass or is_alone() or sys.exception() is not None or not session.can_exchange:
             return False
-        frames = [*calling_frames(sys._getframe())]
-        return not (is_for_main(frames[0]) or any(_package_of(frame) in TRAINERS for frame in frames))
+        return not any(_package_of(frame) in TRAINERS for frame in calling_frames(sys._getframe()))
 
     def warn(self, text: str) -> None:
         if self._session.is_main or self.is_in_pass:
@@ -156,8 +157,11 @@ def _broadcast(tensor: Any, from_process: int = 0) -> Any:
 
 
 def _broadcast_object_list(object_list: list[Any], from_process: int = 0) -> list[Any]:
-    """Replace a list's items, such as a run name, with the main worker's."""
-    object_list[:] = _receiver("broadcast_object_list", from_process)(object_list)
+    """Replace a list's items, such as a run name, with the main worker's. They are pickled, as in PyTorch."""
+    of_main = _receiver("broadcast_object_list", from_process)
+    own = object_list if can_send(object_list, math.inf) else pickle.dumps(object_list)
+    if (received := of_main(own)) is not own:
+        object_list[:] = pickle.loads(received) if isinstance(received, bytes) else received
     return object_list
 
 
@@ -168,15 +172,17 @@ def _receiver(name: str, from_process: int) -> Callable[[Any], Any]:
     call = _Call(name)
     if not from_process and call.is_on_all_workers():
         return partial(_from_main_in_training, call.place)
+    session = adapter_session()
     if call.needs_ranks:
         call.warn(OWN_VALUE)
+    elif session.is_training and session.has_main_code and not (session.is_main or call.is_of_trainer):
+        session.warn(NOT_SENT.format(call=call.place))
     return lambda own: own
 
 
 def _from_main_in_training(place: str, own: Any) -> Any:
     session = adapter_session()
-    offer = [own] if can_send(own, math.inf) else []
-    offers = [sent for sent in current().gather(offer if session.is_main else None) if sent is not None]
+    offers = [sent for sent in current().gather([own] if session.is_main else None) if sent is not None]
     if not offers and session.has_main_code:  # the value may come from that code
         session.refuse(NO_SENDER.format(call=place))
-    return offers[0][0] if offers and offers[0] and not session.is_main else own
+    return offers[0][0] if offers and not session.is_main else own

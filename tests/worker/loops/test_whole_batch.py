@@ -517,7 +517,7 @@ class Buffered(nn.Linear):
 
     def __init__(self, update):
         super().__init__(WIDTH, WIDTH)
-        self.register_buffer("kept", torch.zeros(WIDTH))
+        self.register_buffer("kept", torch.ones(WIDTH))
         self.update = update
 
     def forward(self, x):
@@ -539,6 +539,7 @@ def train_buffered(run, update, **options):
     [
         "self.kept.lerp_(x.mean((0, 1)), 0.1)",
         "self.kept.data[0] += len(x)",
+        "self.kept.lerp_(x.mean((0, 1)), 1e-4)",
         "self.kept = torch.cat([self.kept, x[:, 0, 0]])",
     ],
 )
@@ -547,11 +548,16 @@ def test_a_buffer_that_is_computed_from_the_samples_ends_the_job_before_its_firs
     with pytest.raises(LoopError, match=r"buffer kept .* --shards 1, .*loss_per_shard=True"):
         train_buffered(run, update)
     assert run._session.steps.global_step == 0
-    assert train_buffered(alone(shards=2), update, loss_per_shard=True).any()
+    assert train_buffered(alone(shards=2), update, loss_per_shard=True).ne(1).any()
 
 
 @pytest.mark.parametrize(
-    ("update", "first"), [("self.kept += 1", 3.0), ("self.kept = torch.arange(7.0, 7 + max(len(x), 1))", 7.0)]
+    ("update", "first"),
+    [
+        ("self.kept += 1", 4.0),
+        ("self.kept = torch.arange(7.0, 7 + len(x))", 7.0),
+        ("self.kept = torch.arange(-len(x), 1.0)", -BATCH / 2),
+    ],
 )
 def test_a_counter_of_steps_or_a_cache_in_a_buffer_is_no_fault(alone, capfd, update, first):
     assert train_buffered(alone(shards=2), update)[0] == first

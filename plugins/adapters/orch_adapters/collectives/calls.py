@@ -115,8 +115,11 @@ class Collectives:
         """
         reached = self.reached
         self.reached = set()
-        is_new = any(self._session.decisions.get(TESTED + call) is None for call in reached)
+        is_new = not self.are_tested(reached)
         return reached if is_new or (may_repeat and self._session.step in TESTED_STEPS) else set()
+
+    def are_tested(self, calls: Iterable[str]) -> bool:
+        return all(self._session.decisions.get(TESTED + call) is not None for call in calls)
 
     def mark_tested(self, calls: Iterable[str]) -> None:
         """Record that orch has tested whether certain collective calls of the script affect the gradient.

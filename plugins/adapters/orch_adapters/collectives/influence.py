@@ -44,19 +44,21 @@ class InfluenceTest:
         self._compute = compute
         self._merge = merge
 
-    def run(self, ranks: int, *, is_possible: bool) -> bool:
+    def run(self, ranks: int, *, is_possible: bool, has_passed: bool) -> bool:
         """Test whether the script's collectives affect its results, and raise NeedsTorchrun if they do or may.
 
-        Return False if the batch's loss is not finite, so that another step must repeat the test.
+        Return False if the test shows nothing, but may in another step. `has_passed` says that an earlier one has.
         """
         problem = f"{_listed(self._calls)} gets the value of only one of {ranks} ranks before the backward pass"
         guards = [call for call in self._calls if call.startswith(GUARD)]
         if guards:
             problem = f"{_listed(guards)} is false, so the loss skips the code for the other ones of {ranks} ranks"
         runs = self._compute_all() if is_possible else None
-        if runs is not None and not math.isfinite(runs[0].loss):
+        if runs is not None and not _has_loss(runs[0]):  # the script has skipped the batch
             return False
-        if runs is None or not all(math.isfinite(run.loss) for run in runs):
+        if runs is None or not all(map(_has_loss, runs)):
+            if has_passed:
+                return False
             raise NeedsTorchrun(
                 f"{problem}, and orch cannot test whether the gradient depends on its result. In a loop of your own, "
                 f"make that call after the backward pass",
@@ -93,8 +95,7 @@ class InfluenceTest:
             for other_ranks in (OtherRanks.ABSENT, *OtherRanks):
                 with collectives.assuming(other_ranks):
                     runs.append(self._compute())
-            has_losses = all(run.outcomes[0].loss is not None for run in runs)
-            return runs if has_losses and collectives.reached.issuperset(self._calls) else None
+            return runs if not _has_loss(runs[0]) or collectives.reached.issuperset(self._calls) else None
         except Exception:  # noqa: BLE001 - the script may fail in any way with made-up values
             return None
         finally:
@@ -115,6 +116,10 @@ class InfluenceTest:
         if self._merge is None:
             return sorted(dependent)
         return sorted(dependent & _differences(self._merge(outcome), equal.outcomes[0], alone.tolerance))
+
+
+def _has_loss(run: TrialRun) -> bool:
+    return run.outcomes[0].loss is not None and math.isfinite(run.loss)
 
 
 def _has_other_gradient(run: TrialRun, alone: TrialRun, repeated: TrialRun) -> bool:

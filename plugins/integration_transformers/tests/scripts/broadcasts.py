@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from pathlib import Path
 
 import torch
 from accelerate import Accelerator
@@ -21,13 +22,17 @@ for epoch in range(5):
         optimizer.step()
         optimizer.zero_grad()
     score = torch.zeros(())
-    is_done = [False]
+    is_done = [False, None]
     if accelerator.is_main_process:
         if epoch == 1 and "dies" in sys.argv and os.environ["ORCH_WORKER"] == "w0.1":
             os.kill(os.getpid(), signal.SIGKILL)
         score = (model(points) - points).detach().square().mean()
-        is_done = [epoch == 2]
+        is_done = [epoch == 2, Path("result.pt")]
         torch.save(model.state_dict(), "result.pt")
-    optimizer.param_groups[0]["lr"] = 0.2 * broadcast(score).item()
+        broadcast(score)
+    else:
+        broadcast(score)
+    optimizer.param_groups[0]["lr"] = 0.2 * score.item()
     if broadcast_object_list(is_done)[0]:
         break
+    assert is_done[1] == Path("result.pt")

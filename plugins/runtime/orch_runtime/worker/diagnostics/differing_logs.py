@@ -1,7 +1,7 @@
 """The warning about a logged value that differs between workers, although orch shows one of them as the job's.
 
 Values that a pass logs are averaged over the batch. All other values are taken from one worker, which is right for a
-learning rate, but not for ``loss.item()`` after ``optimizer.step()``. So each member adds those values to the report
+learning rate, but not for a score on each worker's own random samples. So each member adds those values to the report
 that it sends at the end of the next step anyway, and the members compare them.
 """
 
@@ -14,8 +14,8 @@ LoggedValues = Mapping[str, tuple[int, float]]
 TOLERANCE = 1e-4  # relative; different hardware may round an evaluation differently
 WARNING = (
     "the workers give run.log() different values for {name!r}, and the curves and the summary show only one worker's. "
-    "To get the mean over the batch, log the value before loss.backward(), or in a loop over run.evaluate(). If one "
-    "worker's value is enough, as for a duration, log it under `if run.is_main:`"
+    "Compute the value from the same samples everywhere, or log it in a loop over run.evaluate(). If one worker's "
+    "value is enough, as for a duration, log it under `if run.is_main:`"
 )
 
 

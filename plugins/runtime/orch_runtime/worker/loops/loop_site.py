@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.internals.frame_variables import namespace
 from orch_runtime.worker.internals.loop_body import Body
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.packing import Packer, tensors_in
@@ -195,7 +196,7 @@ class LoopSite:
             if place is not None:
                 place.holder[place.key] = value
             elif self.body is not None and self.body.is_one_pass and name in self.temporaries:
-                self.body.frame.f_locals[name] = value
+                namespace(self.body.frame)[name] = value
 
 
 def dtypes_of(places: Mapping[str, Place]) -> dict[str, str]:

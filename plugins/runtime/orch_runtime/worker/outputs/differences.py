@@ -26,7 +26,7 @@ FEW = 2
 SETUP_MINUTES = 10
 OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
 NUMBER = re.compile(r"\d+")
-IDENTITY = re.compile(r"RANK|ORCH_WORKER|getpid|gethostname")
+IDENTITY = re.compile(r"""["']RANK["']|ORCH_WORKER|getpid|gethostname""")  # not LOCAL_RANK, which is 0 everywhere
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 
 

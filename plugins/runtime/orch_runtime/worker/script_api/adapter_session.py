@@ -190,9 +190,13 @@ class AdapterSession:
 
     @property
     def can_exchange(self) -> bool:
-        """Whether the script is at a point of its training at which ``run.gather`` reaches all workers."""
+        """Whether the script is at a point of its training at which ``run.gather`` reaches all workers.
+
+        The top of an epoch is no such point, because a worker that joins within the epoch runs it alone.
+        """
         is_between_steps = self.is_training and not (self.is_before_exchange or self.accumulation.is_open)
-        return is_between_steps and self._session.loops.waits_for_others("a broadcast")
+        is_at_top = self._session.loops.context.main_code.is_at_top_of_epoch
+        return is_between_steps and not is_at_top and self._session.loops.waits_for_others("a broadcast")
 
     @property
     def has_main_code(self) -> bool:

@@ -11,7 +11,7 @@ As long as no member has ever used old gradients, they are left out of checkpoin
 This is a prediction, because a state is captured before the script has run its code for that step.
 
 A worker that starts from such a state gets placeholders in ``.grad``. Its script may use them after all. In that case a
-joiner is replaced by one that gets the real gradients, and a resumed job warns and reports ``bit_exact: false``. A
+joiner is replaced by one that gets the real gradients, and a resumed job stops before that step counts. A
 placeholder becomes zeros when its use is noticed. Until then it holds NaN, because a few constructors such as
 ``torch.tensor`` read a tensor unnoticed, and must not get plausible numbers.
 
@@ -141,7 +141,7 @@ class LeftoverGradients:
     def _miss(self, stand_in: Any) -> None:
         stand_in.zero_()
         if not self.has_missed:
-            result_warnings.warn(f"{MISSED}; they count as zeros")
+            result_warnings.warn(f"{MISSED}; they read as zeros, so no step is trained with them")
         self.has_missed = True
 
     def _subclass(self, original: type[Tensor], are_stand_ins: bool) -> type[Tensor]:

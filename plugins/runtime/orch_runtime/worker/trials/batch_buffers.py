@@ -15,7 +15,9 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.trials.merge_rules import is_close, magnitude
 from orch_runtime.worker.variables.object_changes import is_equal, set_aside
 
-TOLERANCE = 1e-3  # relative; a power iteration, as in spectral normalization, may round differently in each pass
+TOLERANCE = 1e-2  # of a buffer's change
+ROUNDING = 1e-6  # of its value. A power iteration, as in spectral normalization, may round differently in each pass
+ALIGNMENTS = (0.0, 0.5, 1.0)  # a cache for shorter samples is the start, the middle or the end of a longer one
 
 type Buffers = Mapping[str, Tensor]  # by name
 
@@ -40,10 +42,14 @@ class BatchBuffers:
 
         The arguments are results of :meth:`changed`.
         """
-        for name, before in self._before.items():
-            for part in (part for part in parts if name in whole or name in part):
-                if not _agree(whole.get(name, before).cpu(), part.get(name, before).cpu()):
-                    return name
+        for name in (name for name in self._before if any(name in changed for changed in (whole, *parts))):
+            before = self._before[name].cpu()
+            value = whole.get(name, before)
+            change = value - before if value.shape == before.shape and value.is_floating_point() else value
+            allowed = TOLERANCE * magnitude(change) + ROUNDING * magnitude(value)
+            values = [part.get(name, before) for part in parts]
+            if not any(all(_agree(value, other, at, allowed) for other in values) for at in ALIGNMENTS):
+                return name
         return ""
 
     def _present(self) -> Buffers:
@@ -55,9 +61,14 @@ class BatchBuffers:
         }
 
 
-def _agree(first: Tensor, second: Tensor) -> bool:
-    """Return whether two tensors agree where both have elements. A cache is shorter after shorter samples."""
+def _agree(first: Tensor, second: Tensor, alignment: float, allowed: float) -> bool:
+    """Return whether two tensors agree where both have elements, if the smaller is placed at `alignment`."""
     if first.ndim != second.ndim:
         return not (first.numel() and second.numel())
-    common = tuple(map(slice, map(min, first.shape, second.shape)))
-    return is_close(first[common], second[common], TOLERANCE * magnitude(second[common]))
+
+    def overlap(tensor: Tensor) -> Tensor:
+        for dimension, common in enumerate(map(min, first.shape, second.shape)):
+            tensor = tensor.narrow(dimension, int(alignment * (tensor.shape[dimension] - common)), common)
+        return tensor
+
+    return is_close(overlap(first), overlap(second), allowed)
