@@ -43,6 +43,7 @@ def train(run, model, saver, writer, state):
         ("if run.is_main:\n    writer.add_scalar('score', evaluate(model))", "__call__", []),
         ("if run.is_main:\n    row = [epoch]\n    row.append(score)\n    save(row)", "step", []),
         ("if run.is_main:\n    with open('log', 'a') as file:\n        file.write(str(best))", "step", []),
+        ("if run.is_main:\n    end = time.time()\n    save(end - state)\n    state = end", "step", []),
         ("best = max(best, score)\nif run.is_main and best == score:\n    save()", "step", []),
     ],
 )

@@ -13,6 +13,7 @@ from orch_runtime.worker.variables.variable_liveness import read_around
 
 GROWING = frozenset({"append", "appendleft", "extend", "insert", "add", "setdefault"})  # methods of collections
 HEAPS = frozenset({"heappush", "heappushpop", "heapreplace"})
+CLOCKS = frozenset({"time", "perf_counter", "monotonic", "now"})
 OBJECT_CALL = "__call__"
 
 
@@ -46,10 +47,16 @@ def _test_of(site: Site) -> tuple[ast.If, ast.AST] | None:
 
 
 def _changed(code: ast.AST) -> Iterator[str]:
-    """Yield the variables that `code` assigns, and those whose attributes, items or elements it changes."""
+    """Yield the variables that `code` assigns, and those whose attributes, items or elements it changes.
+
+    Timestamps are left out, because any worker's will do.
+    """
+    clocks = {*CLOCKS}
     for node in ast.walk(code):
         targets: list[ast.expr] = []
         match node:
+            case ast.Assign([target], ast.Call(value, []) | (ast.Name() as value)) if name_of(value) in clocks:
+                clocks.add(name_of(target))
             case ast.Assign():
                 targets = [element for target in node.targets for element in getattr(target, "elts", [target])]
             case ast.AugAssign(target) | ast.AnnAssign(target) | ast.NamedExpr(target):
