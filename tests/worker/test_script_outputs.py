@@ -23,7 +23,7 @@ import torch
 
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
-from orch_runtime.local import subprocess_backups
+from orch_runtime.local import kept_files, subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
 from orch_runtime.worker.outputs import differences, doubled_rows, shared_logs, updated_files
 from orch_runtime.worker.outputs.file_events import unobserved
@@ -965,6 +965,36 @@ def test_repeated_rows_are_removed_from_a_log_that_another_workers_setup_has_jus
                 log.write("set-up\n")
             others.put_back([os.path.realpath("log")])
     assert read("log") == "0\nset-up\n"
+
+
+def test_the_main_worker_continues_at_the_end_of_a_log_that_was_rewound_in_its_backup(job):
+    with job.worker(is_adapted=False), open("log", "w") as log:
+        for step in range(3):
+            job.reach(step)
+            log.write(f"{step}\n")
+        job.reach(3)
+    job.start_again(resumes=True)
+    with job.worker(is_adapted=False) as outputs, open("log", "w") as log:
+        outputs.put_back()
+        others = KeptFiles(outputs._folder)
+        with unobserved():
+            others.keep(os.path.realpath("log"), Clash.CONTINUE, owner="elsewhere/w1.", copies=True, beside=".")
+            Path("log").write_text("")
+        job.reach(1)
+        with unobserved():
+            others.put_back([os.path.realpath("log")])
+        log.write("1\n")
+    assert read("log") == "0\n1\n"
+
+
+def test_a_backup_has_the_row_that_the_main_worker_logs_while_it_is_made(tmp_path, monkeypatch):
+    (log := tmp_path / "log").write_text("0\n")
+    plain = kept_files.write_atomically
+    monkeypatch.setattr(kept_files, "write_atomically", lambda *given: (plain(*given), append(log, "1\n")))
+    (files := KeptFiles(tmp_path / "outputs")).keep(str(log), Clash.CONTINUE, owner="w1", copies=True, beside=".")
+    log.write_text("")
+    files.put_back([str(log)])
+    assert read(log) == "0\n1\n"
 
 
 def test_a_setup_that_ends_before_its_loop_leaves_no_second_header(job):

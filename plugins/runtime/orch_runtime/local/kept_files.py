@@ -89,6 +89,8 @@ class KeptFiles:
                     raise
             fields = {"path": path, "kept": kept.name and str(kept), "clash": clash, "owner": owner, "is_copy": copies}
             write_atomically(note, json.dumps(fields).encode())
+            if copies and kept.is_file() and os.path.getsize(source) > os.path.getsize(kept):
+                _copy_rest(source, kept)  # the main worker has logged while the note went to the disk
 
     def abandoned(self, owner: str = "") -> list[str]:
         """Return the paths of the files that were backed up and have not been restored yet.
@@ -104,12 +106,13 @@ class KeptFiles:
 
     @contextmanager
     def backup_of(self, path: str) -> Iterator[str]:
-        """Return a context in which nobody restores `path`. It yields the file with its backup, or "" without one."""
+        """Return a context in which nobody restores `path`. It yields the file with its copy, or "" without one."""
         if not (note := self._note(path)).exists():
             yield ""
             return
         with locked(self._folder):
-            yield json.loads(note.read_bytes())["kept"] if note.exists() else ""
+            fields = json.loads(note.read_bytes()) if note.exists() else {}
+            yield fields["kept"] if fields.get("is_copy") else ""
 
     def put_back(self, paths: Iterable[str], in_use: Collection[str] = ()) -> list[Returned]:
         """Restore the files at `paths` from their backups, and return a description of each outcome.
@@ -178,6 +181,12 @@ def shown(path: str) -> str:
 def is_text(path: str) -> bool:
     with open(path, "rb") as file:
         return b"\0" not in file.read(4096)
+
+
+def _copy_rest(source: str, kept: Path) -> None:
+    with open(source, "rb") as log, open(kept, "ab") as copy:
+        log.seek(copy.tell())
+        shutil.copyfileobj(log, copy, PIECE_BYTES)
 
 
 def _link(path: str, *places: Path) -> Path | None:

@@ -2,12 +2,13 @@
 
 import os
 import re
+import shutil
 import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NoReturn
 
@@ -537,7 +538,11 @@ class ScriptOutputs:
 
     def _rewind_log(self, path: str, earlier: Reached) -> bool:
         with self._keeper.backup_of(path) as kept:  # a slower worker's set-up has just emptied the log
-            return self._logs.rewind(path, earlier, kept or path)
+            is_rewound = self._logs.rewind(path, earlier, kept or path)
+            if kept:  # this worker must continue at the end of the remaining rows
+                with suppress(OSError), self._writers.rewritten([path], [path]):
+                    shutil.copyfile(kept, path)
+            return is_rewound
 
     def _observe(self, event: FileEvent) -> None:
         if not self._is_watching:
