@@ -109,7 +109,7 @@ class TestJoinerCatchingUp:
 
 
 def scaled_by_generator(run, happened):
-    """Its passes depend on the position of a generator, which a new worker cannot get."""
+    """Train with a loss that depends on the position of a generator, which a new worker cannot get."""
     model, scales = initial(nn.Linear(3, 2)), (1 / number for number in range(1, 1000))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
     run.prepare(model, optimizer)
