@@ -2,8 +2,11 @@
 
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import IntEnum
+
+import msgspec
+from msgspec.structs import replace
 
 from orch_core.contracts.ids import GlobalStep, Step
 
@@ -25,8 +28,7 @@ class ExchangeKind(IntEnum):
 _KINDS: dict[int, ExchangeKind] = {kind.value: kind for kind in ExchangeKind}
 
 
-@dataclass(frozen=True, slots=True)
-class Cursor:
+class Cursor(msgspec.Struct, frozen=True):
     """A position in the script's training loops, such as the epoch and the batch. All workers have the same cursor.
 
     The position cannot be computed from the step number, because the script controls its own loops. The position within
@@ -77,19 +79,12 @@ class Cursor:
         return replace(self, epoch=epoch, batch=0, offset=0, trip=0)
 
     def at(self, epoch: int, batch: int, trip: int, reads: int, offset: int, size: int) -> Cursor:
-        """Return a cursor at another position, with the same counts of shards, samples read and evaluations.
-
-        Every step calls this method, and `dataclasses.replace` would take three times as long.
-        """
+        """Return a cursor at another position, with the same counts of shards, samples read and evaluations."""
         return Cursor(self.shards, epoch, batch, trip, self.samples, reads, self.evaluations, offset, size)
 
     def after_iteration(self) -> Cursor:
         """Return the cursor after one more training step on the same batch, with the batch's samples counted."""
-        trip = self.trip + 1
-        samples = self.samples + self.size
-        return Cursor(
-            self.shards, self.epoch, self.batch, trip, samples, self.reads, self.evaluations, self.offset, self.size
-        )
+        return replace(self, trip=self.trip + 1, samples=self.samples + self.size)
 
     @classmethod
     def of(cls, row: Iterable[int]) -> Cursor:
@@ -114,8 +109,7 @@ class Cursor:
         return f"{prefix}batch {self.batch} of epoch {self.epoch}"
 
 
-@dataclass(frozen=True, slots=True)
-class Resharding:
+class Resharding(msgspec.Struct, frozen=True):
     """A request to divide each batch into another number of shards.
 
     The request with the highest number is the newest.

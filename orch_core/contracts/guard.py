@@ -15,7 +15,7 @@ DEFAULT_GUARD = "default"
 StepRanges = tuple[tuple[int, int], ...]  # the first and the last step of each range
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ShardReport:
     """The measurements of one shard (micro-batch) of a training step.
 
@@ -45,7 +45,7 @@ class ShardReport:
         return f"the loss is {self.loss}" if is_loss else f"the gradient norm is {self.gradient_norm}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StepReport:
     """The measurements of a training step. They are equal on all workers, whichever worker computed a shard.
 

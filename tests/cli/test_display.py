@@ -2,7 +2,7 @@ import os
 import pty
 import threading
 import time
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,7 @@
 """Tests of the agent's and the leader's rules for failed devices and for joiners that do not fit."""
 
 import signal
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

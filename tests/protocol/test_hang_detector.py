@@ -1,6 +1,6 @@
 """Tests that distinguish workers that hang in user code from those that are only slow."""
 
-import dataclasses
+import copy
 
 import pytest
 
@@ -139,14 +139,14 @@ def test_the_cluster_state_keeps_stack_traces_only_for_the_most_recently_reporte
     at(job, B, 3, Step(4), Shard(2))
     assert not job.decides().cluster_state.stuck
     beats(job, A, B, C, seconds=hang_detector.next_report_s(PATIENCE_S))
-    second = dataclasses.replace(FRAME, shard=Shard(2), text="Thread 2 ...")
+    second = copy.replace(FRAME, shard=Shard(2), text="Thread 2 ...")
     job.reports(B, ProcessState.RUNNING, stacks=second).decides()
     assert [e.stacks for e in told(job)] == ["", "Thread 2 ..."]
 
 
 def test_a_hang_report_does_not_use_stack_traces_taken_while_the_worker_computed_a_different_shard():
     job = beats(held_up(), A, B, C, seconds=PATIENCE_S)
-    job.reports(B, ProcessState.RUNNING, stacks=dataclasses.replace(FRAME, shard=Shard(9))).decides()
+    job.reports(B, ProcessState.RUNNING, stacks=copy.replace(FRAME, shard=Shard(9))).decides()
     assert not told(job)
 
 
@@ -155,7 +155,7 @@ def test_a_hang_event_names_the_shard_and_step_even_if_the_worker_holds_the_gil_
     job = held_up(where=None)
     job.says(B, **same(job.statuses[B].status) | {"entered": None}).decides()
     beats(job, A, C, seconds=PATIENCE_S)
-    stacks = dataclasses.replace(FRAME, shard=None)
+    stacks = copy.replace(FRAME, shard=None)
     (event,) = told(job.reports(B, ProcessState.RUNNING, stacks=stacks).decides())
     assert "in shard 1 of step 4 (" in event.text
 

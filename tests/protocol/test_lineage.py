@@ -1,7 +1,7 @@
 """Tests of the rules for mixed hardware: routes of a copy, admission, and the leader's events."""
 
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 
 import pytest
 from hypothesis import given

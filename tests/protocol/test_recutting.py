@@ -1,6 +1,6 @@
 """Tests of the pure rules of `--recut-after`. The simulator tests how they work together."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -1,6 +1,6 @@
 """Tests of the estimate of the remaining training time."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

@@ -1,5 +1,5 @@
 import signal
-from dataclasses import replace
+from copy import replace
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

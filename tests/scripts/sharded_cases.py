@@ -11,7 +11,7 @@ import os
 import sys
 import traceback
 import warnings
-from dataclasses import replace
+from copy import replace
 
 import torch
 import torch._dynamo  # optimizers import it, slowly; here that is done once for all processes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Any
 
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId

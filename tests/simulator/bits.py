@@ -5,7 +5,8 @@ State(s+1) is State(s) with the result of s. The same origin means the same bits
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from orch_core.contracts.cursor import NO_RESHARDING, ExchangeKind, Resharding

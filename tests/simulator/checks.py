@@ -6,7 +6,7 @@ Each is checked where it could be broken: when a document is committed, a plan o
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, IncarnationState, View

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
+from copy import replace
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember

@@ -15,7 +15,7 @@ import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from types import FrameType
 from typing import Any
 
@@ -402,10 +402,10 @@ class CustomLoop(AdapterLoop):
             if name in self._calls:
                 self._calls[name](value)
             elif name in self._places:
-                holder, key, local_value, _ = self._places[name]
-                variables[name] = value.to(local_value.device) if isinstance(local_value, Tensor) else value
-                if isinstance(local_value, Tensor) or not is_equal(local_value, value):
-                    holder[key] = variables[name]
+                place = self._places[name]
+                variables[name] = value.to(place.value.device) if isinstance(place.value, Tensor) else value
+                if isinstance(place.value, Tensor) or not is_equal(place.value, value):
+                    place.holder[place.key] = variables[name]
         if len(self._merged.parts) == self._training.ranks > 1:
             self._training.collectives.rank_values = self._rank_values(variables)
         self._places = {}

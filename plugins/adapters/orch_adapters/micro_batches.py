@@ -5,7 +5,7 @@ A micro-batch is a batch of the script's own loader. With gradient accumulation,
 
 import copy
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from copy import replace
 from itertools import accumulate, chain, pairwise
 from operator import itemgetter, length_hint
 from typing import Any

@@ -21,7 +21,7 @@ merges the outcomes.
 import functools
 import math
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from types import FrameType
 from typing import Any
 

@@ -70,7 +70,7 @@ class DefaultGuard(Guard):
         return Verdict(Action.STOP if self._spikes == "stop" else Action.REPORT, reason, worst.shard)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Series:
     """The recent values of one quantity, in a part of the guard's history.
 

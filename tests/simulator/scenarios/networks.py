@@ -1,6 +1,6 @@
 """Distant hosts, and hosts behind firewalls."""
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 from orch_core.contracts.cursor import Resharding

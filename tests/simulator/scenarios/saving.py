@@ -1,6 +1,6 @@
 """Checkpoints while members die and views change, and what is read when nobody is left."""
 
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 from orch_core.contracts.cursor import Resharding

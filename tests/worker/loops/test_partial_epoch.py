@@ -2,7 +2,7 @@
 
 import shutil
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from itertools import chain
 from pathlib import Path
 

@@ -1,6 +1,6 @@
 import copy
 import json
-from dataclasses import replace
+from copy import replace
 
 import numpy as np
 import pytest

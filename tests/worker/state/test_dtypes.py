@@ -1,7 +1,7 @@
 """Tests that every torch dtype can be sent, compared, stored and exported, or is refused before training."""
 
 import json
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import safetensors.torch

@@ -4,7 +4,7 @@ import json
 import shutil
 import threading
 import weakref
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import safetensors.torch

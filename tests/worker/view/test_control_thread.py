@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import threading
-from dataclasses import replace
+from copy import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import time
-from dataclasses import replace
+from copy import replace
 
 import pytest
 import torch

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
+import msgspec
+
 from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Recovery, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, Fallback
@@ -170,8 +172,7 @@ class ProcessState(StrEnum):
     EXITED = "exited"
 
 
-@dataclass(frozen=True, slots=True)
-class CrashNote:
+class CrashNote(msgspec.Struct, frozen=True):
     """A note of the step, shard and samples that a worker is about to compute.
 
     If the worker crashes, its agent uses the note to tell the user where that happened.

@@ -17,7 +17,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import pairwise
 
@@ -100,7 +100,7 @@ class Island:
             return
         for member in self.members:
             if member != context.me:
-                group.send(member, header._replace(length=len(proposal)), [memoryview(proposal)] if proposal else ())
+                group.send(member, replace(header, length=len(proposal)), [memoryview(proposal)] if proposal else ())
                 group.expect(member, header.key, partial(self._answered, member, context.mark))
 
     def give(self, way: int, bucket: int, job: Job) -> None:

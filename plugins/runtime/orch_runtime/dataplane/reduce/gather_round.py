@@ -11,6 +11,7 @@ import functools
 import struct
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from copy import replace
 from dataclasses import dataclass
 
 import torch
@@ -123,7 +124,7 @@ class GatherRound:
         is listed itself, it also sends its own message to all peers.
         """
         context = self._context
-        header = self._header._replace(kind=kind, length=sum(map(len, self._views)))
+        header = replace(self._header, kind=kind, length=sum(map(len, self._views)))
         others = [member for member in senders if member != context.me]
         self._waiting = len(others)
         if context.group is not None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -146,8 +147,7 @@ def _held(
     )
 
 
-@dataclass(slots=True)
-class Call[Asked]:
+class Call[Asked](msgspec.Struct):
     """This member's input to one collective operation on a gradient bucket: what to compute, and the local tensors."""
 
     strategy: str
@@ -172,12 +172,17 @@ class Call[Asked]:
         """
         if self.weights is not None:
             self.weights.conclude(total, out)
-        elif self.operation.name == "mean" and total is out:
-            out.mul_(1.0 / shards)
         elif self.operation.name == "mean":
-            torch.mul(total, 1.0 / shards, out=out)
+            torch.mul(total, _reciprocal(shards, total.dtype), out=out)
         elif total is not out:
             out.copy_(total)
+
+
+@functools.cache
+def _reciprocal(count: int, dtype: torch.dtype) -> Tensor:
+    """Return ``1 / count`` as torch converts it to multiply a tensor of `dtype`. It would do that in every call."""
+    with torch.inference_mode(False):
+        return torch.tensor(1.0 / count, dtype=torch.promote_types(dtype, torch.float32), device="cpu")
 
 
 class Round:

@@ -12,9 +12,9 @@ in each step, before the first 16-bit all-reduce.
 import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -27,8 +27,7 @@ BLOCK = 1 << 17  # elements: the two float32 operands of an addition fit into th
 _SHARD = struct.Struct("<Id?")
 
 
-@dataclass(frozen=True, slots=True)
-class Weight:
+class Weight(msgspec.Struct, frozen=True):
     """The weight of one shard in the mean gradient. `is_explicit` means that the script set it with ``run.weigh``."""
 
     factor: float
@@ -66,8 +65,7 @@ def widened(pieces: Sequence[Tensor], factor: float) -> Tensor:
     return wide if factor == 1.0 else wide.mul_(factor)
 
 
-@dataclass(slots=True)
-class ShardWeights:
+class ShardWeights(msgspec.Struct):
     """The factor with which each shard's gradient counts in one step's mean gradient.
 
     16-bit gradients are sent unscaled, and the member that adds them applies the factors. So their all-reduce can start
@@ -75,9 +73,9 @@ class ShardWeights:
     """
 
     shards: int
-    _weights: dict[Shard, Weight] = field(default_factory=dict)
+    _weights: dict[Shard, Weight] = {}
     _correction: float = 1.0
-    _waiting: list[Callable[[], None]] = field(default_factory=list)
+    _waiting: list[Callable[[], None]] = []
 
     @staticmethod
     def pack(own: Mapping[Shard, Weight]) -> bytes:

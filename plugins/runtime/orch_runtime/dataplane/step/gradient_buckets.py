@@ -161,6 +161,9 @@ class GradientBuckets:
         The buckets change when parameters have been frozen or unfrozen. Return the names of the strategy's state
         tensors that had to be reset because of such a change.
         """
+        if self.strategy.is_mean:  # it has no state
+            self.trained.apply(self._global_step, decision)
+            return self._rearrange(())
         counted = self.counted(steps)
         buckets = [bucket for step in counted if step.layout for bucket in step.layout.buckets]
         lost = self.state.rearrange(self.layout.buckets, buckets) if len(counted) < len(steps) else []

@@ -56,7 +56,7 @@ later.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import chain
 from typing import SupportsFloat
@@ -81,7 +81,7 @@ from orch_runtime.dataplane.step.overlap import LastPass
 from orch_runtime.dataplane.step.sparse_gradients import NO_MESSAGE, SparseOptions
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.step.step_rounds import StepRounds
-from orch_runtime.dataplane.strategy.comm import Reducer
+from orch_runtime.dataplane.strategy.comm import Reducer, Result
 from orch_runtime.dataplane.tensors.bucket_layout import Layout, add_up
 from orch_runtime.dataplane.tensors.buffer_values import BufferValues, Replace
 from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
@@ -305,9 +305,10 @@ class GradientReducer:
             release(range(len(grads)))
             grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN
         sparse, message = self._pack_sparse(grads, shard_weight)
-        release(sparse)
-        if any(grads[position] is not None for position in sparse):  # a second list would keep released gradients alive
-            grads = [None if position in sparse else grad for position, grad in enumerate(grads)]
+        if sparse:
+            release(sparse)
+            if any(grads[position] is not None for position in sparse):  # a second list would keep released ones alive
+                grads = [None if position in sparse else grad for position, grad in enumerate(grads)]
         presence = self.layout.presence(grads)
 
         def contribution(uncovered: Sequence[Tensor | None] = ()) -> Contribution:
@@ -332,10 +333,10 @@ class GradientReducer:
             buffers = (
                 self._rounds.start_buffers.after(present_buffers) if present_buffers else self._rounds.start_buffers
             )
-            reduces = chain(
-                self._buckets.reduces(step, grads, shard_weight, release),
-                self._rounds.other_reducers(buffers, share, carried, message),
-            )
+            reduces: Iterable[Reducer] = ()
+            if step.coroutines:
+                of_buckets = self._buckets.reduces(step, grads, shard_weight, release)
+                reduces = chain(of_buckets, self._rounds.other_reducers(buffers, share, carried, message))
             self._contribute(step, shard, contribution(uncovered), reduces)
             self.overlap.end()
 
@@ -477,8 +478,9 @@ class GradientReducer:
             forms=self.transport.formation_report(),
             sent_too_early=self.overlap.has_sent_too_early,
             frozen=self._buckets.trained.frozen,
-            sync_logged=sync_logged((main,) if ended is main else self._rounds.counted),
         )
+        if not self.strategy.is_mean:
+            part = structs.replace(part, sync_logged=sync_logged((main,) if ended is main else self._rounds.counted))
         return main.complete(part, self.state_shards)
 
     def exchange_digests(
@@ -527,10 +529,12 @@ class GradientReducer:
         return results
 
     def _with_sums(self, decision: Decision) -> Results:
-        buckets = [bucket for step in self._rounds.all for bucket in step.buckets]
-        for bucket in buckets:  # the coroutine of a newly assigned shard has not received the sums yet
-            bucket.finish_from(bucket.results)
-        sums = {key: result for rounds in buckets for key, result in rounds.results.items()}
+        sums: dict[tuple[int, int], Result] = {}
+        for step in self._rounds.all:
+            for coroutines in step.coroutines:  # that of a newly assigned shard has not received the sums yet
+                coroutines.finish_from(coroutines.results)
+            for bucket in step.buckets:
+                sums |= bucket.results
         return Results.of(decision, self._rounds.mean_gradients(), sums)
 
     def _check(self, decision: Decision) -> None:
@@ -656,7 +660,7 @@ class GradientReducer:
         This assumes that the member ends the step with the shards that it has computed so far. If this is the first
         step in which the strategy writes per-shard state, it also assumes that those writes will be committed.
         """
-        if self._rounds.main.layout is None:
+        if self._rounds.main.layout is None or self.strategy.is_mean:
             return self.state_shards
         counted = self._rounds.counted
         staged = any(bucket.stages_shard_state for step in counted for bucket in step.buckets)

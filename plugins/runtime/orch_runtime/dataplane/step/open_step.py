@@ -1,9 +1,10 @@
 """One member's state of the step in progress: its shards' contributions, and the exchange of each bucket."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 
+import msgspec
 from msgspec.structs import replace
 from torch import Tensor
 
@@ -23,9 +24,10 @@ from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.wire.tcp_framing import Header, Key, Kind
 from orch_runtime.dataplane.wire.tree_exchange import AllGather
 
+_WIDENS = attrgetter("widens")
 
-@dataclass(frozen=True, slots=True)
-class Contribution:
+
+class Contribution(msgspec.Struct, frozen=True):
     """The record of one shard's part in a step: its logged values, its weight and which parameters had gradients."""
 
     logged: Mapping[str, float]
@@ -62,9 +64,15 @@ class OpenStep:
         self.global_step = GlobalStep(step) if global_step is None else global_step
         self.layout = layout
         self.buckets = buckets  # those of the layout, then the model's buffers, sparse gradients and carried values
-        self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
-        self.coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
-        self.sparse = next((bucket for bucket in self.coroutines if isinstance(bucket, SparseRound)), None)
+        self.means: list[MeanRound] = []
+        self.coroutines: list[BucketRounds] = []
+        self.sparse: SparseRound | None = None
+        for bucket in buckets:
+            if isinstance(bucket, MeanRound):
+                self.means.append(bucket)
+            else:
+                self.coroutines.append(bucket)
+                self.sparse = bucket if isinstance(bucket, SparseRound) else self.sparse
         self._first = buckets[0].index if buckets else 0
         self.failures: list[Exception] = []  # errors of rounds that began during the last backward pass
         self.weights = ShardWeights(0)  # of all members' shards, in the view in which rounds have begun
@@ -129,7 +137,7 @@ class OpenStep:
         self.weights = weights
         self.failures.clear()
         transport.begin(context, [bucket.layout.index for bucket in self.means])
-        if not any(mean.widens for mean in self.means):
+        if not any(map(_WIDENS, self.means)):
             return
         message = ShardWeights.pack(
             {**{shard: contribution.weight for shard, contribution in self.contributions.items()}, **(expected or {})}

@@ -11,9 +11,10 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from functools import reduce
-from operator import add, attrgetter, itemgetter, or_
+from operator import add, attrgetter, or_
 from typing import Any
 
+import msgspec
 from torch import Tensor
 
 from orch_core.contracts.cursor import Resharding
@@ -32,7 +33,12 @@ VERSION = 3
 SYNC_PREFIX = "sync/"  # of the names that a strategy logs, which must not replace those of the script
 
 _INEXACT = attrgetter("inexact")
+_MISSED_SAVE = attrgetter("missed_save")
 _NUMBER = attrgetter("number")
+_PASS_US = attrgetter("pass_us")
+_PRESENCE = attrgetter("presence")
+_RESET = attrgetter("reset")
+_STAMP = attrgetter("stamp")
 _STOP = attrgetter("stop")
 _WEIGHED = attrgetter("weighed")
 
@@ -45,8 +51,7 @@ class Difference:
     groups: tuple[tuple[int, ...], ...]  # members that agree with each other, largest group first
 
 
-@dataclass(frozen=True, slots=True)
-class Decision:
+class Decision(msgspec.Struct, frozen=True):
     """The reports that all members have exchanged at the end of a step, and the values derived from them.
 
     Every member has the same reports (`parts`), so all of them take the same decisions. Every step reads most of the
@@ -69,21 +74,21 @@ class Decision:
 
         The sums are computed in float64 and in a fixed order, so every member gets the same bits.
         """
-        shares = {shard: share for part in self.parts for shard, share in part.shares.items()}
-        counts = {shard: count for part in self.parts for shard, count in part.counts.items()}
-        coverage = {shard: factors for part in self.parts for shard, factors in part.coverage.items()}
         sums: dict[str, dict[Subtree, float]] = {}
-        weights: dict[str, dict[Shard, float]] = {}
-        for shard, values in sorted([item for part in self.parts for item in part.logged.items()], key=itemgetter(0)):
-            for name, value in values.items():
-                weight = counts[shard][name] if shard in counts else shares.get(shard, 1.0)
-                if shard in coverage:
-                    weight *= coverage[shard].get(name, 1.0)
-                weighted = value if shard in counts else value * weight
+        weights: dict[str, list[float]] = {}
+        reporters = {shard: part for part in self.parts for shard in part.logged}
+        for shard in sorted(reporters):
+            part = reporters[shard]
+            counts = part.counts.get(shard)
+            for name, value in part.logged[shard].items():
+                weight = part.shares.get(shard, 1.0) if counts is None else counts[name]
+                if shard in part.coverage:
+                    weight *= part.coverage[shard].get(name, 1.0)
+                weighted = value * weight if counts is None else value
                 sums.setdefault(name, {})[leaf(shard)] = weighted if weight else 0.0  # a mean over nothing is NaN
-                weights.setdefault(name, {})[shard] = weight
-        totals = {name: combine(values, self.shards, add) for name, values in sorted(sums.items())}
-        return {name: (0.0 if total is None else total, sum(weights[name].values())) for name, total in totals.items()}
+                weights.setdefault(name, []).append(weight)
+        totals = {name: combine(sums[name], self.shards, add) for name in sorted(sums)}
+        return {name: (0.0 if total is None else total, sum(weights[name])) for name, total in totals.items()}
 
     @property
     def outcomes(self) -> dict[Shard, bytes]:
@@ -111,7 +116,7 @@ class Decision:
     @property
     def presence(self) -> int:
         """A bit mask in which bit i is set if parameter i had a dense gradient in any shard."""
-        return reduce(or_, [part.presence for part in self.parts], 0)
+        return reduce(or_, map(_PRESENCE, self.parts), 0)
 
     @property
     def sparse_presence(self) -> int:
@@ -156,12 +161,12 @@ class Decision:
 
         Different hardware rounds differently, so members use these labels to decide whose states must be bitwise equal.
         """
-        return tuple([part.stamp for part in self.parts])
+        return tuple(map(_STAMP, self.parts))
 
     @property
     def costs(self) -> tuple[int, ...]:
         """The duration of one pass on each member, in microseconds; 0 if unknown."""
-        return tuple([part.pass_us for part in self.parts])
+        return tuple(map(_PASS_US, self.parts))
 
     @property
     def resharding(self) -> Resharding:
@@ -172,6 +177,11 @@ class Decision:
     def saves(self) -> int:
         """The sequence number of the newest request for a checkpoint that every member is ready to carry out."""
         return min([part.saves for part in self.parts])
+
+    @property
+    def missed_save(self) -> bool:
+        """Whether a member asks for a checkpoint in place of one that was missed."""
+        return any(map(_MISSED_SAVE, self.parts))
 
     @property
     def data_checksum(self) -> int:
@@ -195,7 +205,7 @@ class Decision:
 
         For example, the sync strategy may have lost state. The model's weights then depend on which workers took part.
         """
-        return next(filter(None, map(_INEXACT, self.parts)), STATE_LOST if self.reset else "")
+        return next(filter(None, map(_INEXACT, self.parts)), STATE_LOST if any(map(_RESET, self.parts)) else "")
 
     @property
     def strays(self) -> tuple[int, ...]:
@@ -233,8 +243,7 @@ class Decision:
             raise MalformedMessage(f"a step's results cannot be read: {error!r}") from error
 
 
-@dataclass(frozen=True, slots=True)
-class Results(Decision):
+class Results(Decision, frozen=True):
     """The complete outcome of a step: the members' reports, and the tensors from its collective operations.
 
     Do not change the tensors while other workers may still need them.

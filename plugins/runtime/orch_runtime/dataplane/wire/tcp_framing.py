@@ -14,9 +14,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from itertools import islice
-from typing import NamedTuple
 
+import msgspec
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from orch_core.contracts.errors import MalformedMessage
@@ -64,7 +65,7 @@ CAN_READ = 0x40  # the sender can read the receiver's memory
 _FLAGS = OFFER | CAN_READ
 
 
-class Header(NamedTuple):
+class Header(msgspec.Struct, frozen=True):
     """The fixed-size header of a frame.
 
     `signature` is a checksum of the operation, by which both ends verify that they perform the same one.
@@ -105,7 +106,7 @@ class Header(NamedTuple):
 _KINDS = {kind.value: kind for kind in Kind}  # calling an enumeration is slow
 
 
-class Key(NamedTuple):
+class Key(msgspec.Struct, frozen=True):
     """The header fields by which a receiver matches an incoming message to one that it is waiting for."""
 
     kind: Kind
@@ -219,7 +220,7 @@ class Sender:
 
         `offer` encodes where the payload's buffers are, and `buffers` is their number.
         """
-        self._queue.append(memoryview(header._replace(behind=buffers).pack(self._flags | OFFER) + offer))
+        self._queue.append(memoryview(replace(header, behind=buffers).pack(self._flags | OFFER) + offer))
         self.sent += header.length
 
     def add(self, buffers: Sequence[memoryview]) -> None:

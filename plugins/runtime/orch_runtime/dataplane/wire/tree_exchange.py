@@ -2,6 +2,7 @@
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from copy import replace
 from functools import partial
 
 from orch_core.contracts.errors import MalformedMessage
@@ -58,7 +59,7 @@ class AllGather:
 
     def _relay(self) -> None:
         for recipients, frames in self._gather.due():
-            header = self._header._replace(length=sum(map(len, frames)))
+            header = replace(self._header, length=sum(map(len, frames)))
             views = [memoryview(frame) for frame in frames]
             for recipient in recipients:
                 self._group.send(recipient, header, views)
@@ -106,7 +107,7 @@ def check_in(group: PeerGroup, header: Header, check: Check) -> None:
         check(member, theirs)
         yield ()
 
-    header = header._replace(part=CHECK_IN, length=0)
+    header = replace(header, part=CHECK_IN, length=0)
     for member in above(tree, me):
         group.send(member, header)
     for member in (*tree.children[me], *tree.other_roots(me)):

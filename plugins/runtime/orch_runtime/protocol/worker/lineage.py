@@ -103,6 +103,8 @@ class Lineage:
         members copied one member's state in that step, to remove the differences that their hardware had caused.
         """
         own_stamp = self.stamp
+        if not self.may_drift and barrier.count(own_stamp) == len(barrier):
+            return
         distinct = {*barrier}
         if not own_stamp.was_mixed and any(
             stamp.was_mixed or stamp.hardware != own_stamp.hardware for stamp in distinct

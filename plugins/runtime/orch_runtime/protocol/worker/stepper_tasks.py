@@ -3,8 +3,9 @@
 The notation State(s) means the training state at the start of step s.
 """
 
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.protocol.sharding.shard_assignment import Move, ShardAssignment
@@ -13,8 +14,7 @@ from orch_runtime.protocol.worker.view_plan import Plan
 type Payload = Any  # opaque here: the driver's links, states and results
 
 
-@dataclass(frozen=True, slots=True)
-class EnterView:
+class EnterView(msgspec.Struct, frozen=True):
     """The task of starting a view: close the previous view's links and use `links`.
 
     `lost` lists the shards whose sync strategy state, such as a compression error, was lost with a dead worker. That
@@ -27,8 +27,7 @@ class EnterView:
     lost: tuple[Shard, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class SendState:
+class SendState(msgspec.Struct, frozen=True):
     """The task of sending other members what they lack to start `step`.
 
     Three fields list the receivers, by their indices in the view:
@@ -44,8 +43,7 @@ class SendState:
     lagging: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class ReceiveState:
+class ReceiveState(msgspec.Struct, frozen=True):
     """The task of receiving the training state for the start of `step` from the member `donor`.
 
     Afterwards call :meth:`Stepper.adopt_state`.
@@ -55,16 +53,14 @@ class ReceiveState:
     donor: int
 
 
-@dataclass(frozen=True, slots=True)
-class LoadCatchUpState:
+class LoadCatchUpState(msgspec.Struct, frozen=True):
     """The task of loading a state that arrived during catch-up and then calling :meth:`Stepper.resume_from`."""
 
     step: Step
     state: Payload
 
 
-@dataclass(frozen=True, slots=True)
-class Restore:
+class Restore(msgspec.Struct, frozen=True):
     """The task of loading the last readable checkpoint in `names`, because no live worker holds the state.
 
     Afterwards call :meth:`Stepper.restored`, or :meth:`Requests.found_no_checkpoint` if none was readable.
@@ -73,8 +69,7 @@ class Restore:
     names: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class SaveAlone:
+class SaveAlone(msgspec.Struct, frozen=True):
     """The task of writing a checkpoint at `step` and exiting, because no other worker can take over the state.
 
     If saving fails, continue, and retry after the next :meth:`Departure.demand_save`. See
@@ -84,8 +79,7 @@ class SaveAlone:
     step: Step
 
 
-@dataclass(frozen=True, slots=True)
-class CheckForNewerCheckpoint:
+class CheckForNewerCheckpoint(msgspec.Struct, frozen=True):
     """The task of checking whether the store has a checkpoint that is newer than this worker's training state.
 
     This worker is at the start of `step`, but other workers may have trained further and saved before they died. If so,
@@ -96,8 +90,7 @@ class CheckForNewerCheckpoint:
     step: Step
 
 
-@dataclass(frozen=True, slots=True)
-class FallBack:
+class FallBack(msgspec.Struct, frozen=True):
     """The task of recording a higher number of shards in the training state, so that new workers can repeat `step`.
 
     It occurs when ``--recut-after`` has made the shards fewer and larger, and a pass has then run out of memory. The
@@ -109,8 +102,7 @@ class FallBack:
     step: Step
 
 
-@dataclass(frozen=True, slots=True)
-class MoveState:
+class MoveState(msgspec.Struct, frozen=True):
     """The task of sending and receiving the sync strategy's state for shards that have moved to another member.
 
     Afterwards call :meth:`Stepper.exchanged`.
@@ -120,8 +112,7 @@ class MoveState:
     moves: tuple[Move, ...]  # those that concern this member
 
 
-@dataclass(frozen=True, slots=True)
-class Open:
+class Open(msgspec.Struct, frozen=True):
     """The task of letting the script begin `step`, now that the worker has all state that the step needs.
 
     Call :meth:`Stepper.enter` when the script starts its loop over the shards. Before that, the script may move on, for
@@ -135,8 +126,7 @@ class Open:
     results: Payload = None
 
 
-@dataclass(frozen=True, slots=True)
-class Pass:
+class Pass(msgspec.Struct, frozen=True):
     """The task of running a forward and backward pass over a shard, then calling :meth:`StepProgress.pass_finished`.
 
     If `rehearsal` is true, this is a joiner's warm-up pass, and its gradient is discarded. The warm-up spares the
@@ -148,8 +138,7 @@ class Pass:
     rehearsal: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Fetch:
+class Fetch(msgspec.Struct, frozen=True):
     """The task of finishing a step that other members completed before the view changed.
 
     Receive the result of the barrier that ended the step from the member `donor`. If `whole` is true, receive the
@@ -166,8 +155,7 @@ class Fetch:
     informs: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class ApplyCatchUpStep:
+class ApplyCatchUpStep(msgspec.Struct, frozen=True):
     """A joiner's task of applying a step without computing it, from `results` that a member has sent.
 
     Afterwards call :meth:`Stepper.apply_catch_up_step`.
@@ -177,8 +165,7 @@ class ApplyCatchUpStep:
     results: Payload
 
 
-@dataclass(frozen=True, slots=True)
-class Reduce:
+class Reduce(msgspec.Struct, frozen=True):
     """The task of summing a step's gradients with the other members, once this member's passes are done.
 
     The members then meet in a barrier and apply the results.
@@ -189,8 +176,7 @@ class Reduce:
     index: int  # this member's index in `assignment`
 
 
-@dataclass(frozen=True, slots=True)
-class Wait:
+class Wait(msgspec.Struct, frozen=True):
     """The task of waiting, because the script's thread has nothing to do until a message or a new view arrives.
 
     `paused` is true if training is paused until more workers join.
@@ -199,13 +185,11 @@ class Wait:
     paused: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveLoops:
+class LeaveLoops(msgspec.Struct, frozen=True):
     """The task of leaving the training loops, because there are no more steps."""
 
 
-@dataclass(frozen=True, slots=True)
-class End:
+class End(msgspec.Struct, frozen=True):
     """A worker's final task, which says that the whole job has finished training.
 
     From now on, no other worker will ask this one for its training state.

@@ -310,9 +310,11 @@ class CheckpointWriter:
         keeps_best = self._policy.keep.best is not None
         may_be_best = expects_score or (evaluates and keeps_best and self.parts.newest_at(steps) is None)
         is_due = replaces_missed or self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
+        wants = is_due or may_be_best
+        if not wants and requested <= self.followed:
+            return self.followed
         can_copy = self._queue.is_free and (self._schedule.can_afford_copy() or may_be_best)
-        can_save = can_copy and not self._news().is_trying_update
-        return self._agreement.save_vote(requested, free=can_save, wants=is_due or may_be_best)
+        return self._agreement.save_vote(requested, free=can_copy and not self._news().is_trying_update, wants=wants)
 
     def decide(
         self, save_request: int, ended_in: ViewNumber, steps: int = 0, evaluated: Mapping[str, float] | None = None

@@ -7,7 +7,7 @@ and loading leaves the script's random generators unchanged.
 
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np

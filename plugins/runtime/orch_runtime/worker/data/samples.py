@@ -4,8 +4,11 @@ This code runs either in the script's process or in a child process that prefetc
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.batched_reads import read_batch
@@ -21,8 +24,7 @@ WHOLE = Shard(0)  # the only shard of a batch that is not divided
 Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...], int, bool]  # see ShardSamples.key
 
 
-@dataclass(frozen=True, slots=True)
-class ShardSamples:
+class ShardSamples(msgspec.Struct, frozen=True):
     """The samples that make up one shard of a batch. A repeated pass over the shard reads the same samples."""
 
     epoch: int

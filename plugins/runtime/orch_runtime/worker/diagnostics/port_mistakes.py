@@ -62,10 +62,13 @@ class PortMistakes:
         if self._equal_steps == EQUAL_STEPS:
             self.report(Mistake.SAME_GRADIENT)
         self._exchanges += 1
-        if has_optimized:
+        if has_optimized and self._exchanges == 1:
+            self._windows = []
+            self._exchanges = 0
+        elif has_optimized:
             self._windows = [*self._windows, self._exchanges][-EQUAL_WINDOWS:]
             self._exchanges = 0
-            if self._windows[0] > 1 and self._windows == self._windows[:1] * EQUAL_WINDOWS:
+            if self._windows == self._windows[:1] * EQUAL_WINDOWS:
                 self.report(Mistake.EXCHANGES)
 
     def report(self, mistake: Mistake) -> None:

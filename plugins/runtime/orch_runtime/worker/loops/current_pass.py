@@ -3,9 +3,9 @@
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import SupportsFloat
 
+import msgspec
 from torch import Tensor
 
 from orch_core.contracts.ids import Shard
@@ -17,14 +17,13 @@ from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.stopwatch import LOSS
 
 
-@dataclass(slots=True)
-class PassReport:
+class PassReport(msgspec.Struct):
     """A record of one pass: its samples, the values that the script has logged, and its weight in the batch's mean."""
 
     shard: Shard
     samples: Sequence[int]
     part: range = range(0)  # the positions of the samples in the batch
-    logged: dict[str, SupportsFloat] = field(default_factory=dict)  # some may still be on their way from the device
+    logged: dict[str, SupportsFloat] = {}  # some may still be on their way from the device
     weight: float | None = None
     coverage: dict[str, float] | None = None  # a factor for the weight of some logged values; see `TrainingStep`
     counted: int = 0  # the number of samples in this process's slice
@@ -32,12 +31,12 @@ class PassReport:
     slices_weight: float | None = None  # the sum of those weights, if they are from ``run.weigh``
 
     # What the rule that trials have found for the loop makes of this pass: see `pass_weights.py`.
-    counts: dict[str, SupportsFloat] = field(default_factory=dict)  # the loss's divisors
+    counts: dict[str, SupportsFloat] = {}  # the loss's divisors
     graph: int = 0  # a checksum of the loss's last operations
     backward_calls: int = 0
     divisor: tuple[SupportsFloat, float] | None = None  # the one that weights the gradient, and its value for a sample
     is_added: bool = False  # the batch's gradient is the sum of its shards' gradients
-    logged_weights: dict[str, float] = field(default_factory=dict)  # of the values that are not weighted as it is
+    logged_weights: dict[str, float] = {}  # of the values that are not weighted as it is
 
     @property
     def is_summed(self) -> bool:

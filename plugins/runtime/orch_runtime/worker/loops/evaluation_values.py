@@ -9,7 +9,7 @@ evaluation alone, but all must stop dividing it together. So a worker that finds
 
 import functools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any, NoReturn
 
 from orch_core.contracts.ids import Shard

@@ -3,11 +3,12 @@
 import ast
 import functools
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, Self
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -42,7 +43,7 @@ SHAPE = "shape of an unsent value"  # the only key of the dictionary that is sen
 Replay = Callable[[Any, Callable[[Callers], None]], None]
 
 
-class Observation(NamedTuple):
+class Observation(msgspec.Struct, frozen=True):
     """The values that a pass has computed besides its gradient.
 
     Attributes:
@@ -83,14 +84,16 @@ class LoopSite:
         self.replay: Replay | None = None
         self.can_replay: Callable[[], bool] = lambda: True
 
-    @contextmanager
-    def replaying(self, replay: Replay) -> Iterator[None]:
+    def replaying(self, replay: Replay) -> Self:
         """Return a context in which `replay` is set. It may refer to the loop's iterator, which a `break` must free."""
         self.replay = replay
-        try:
-            yield
-        finally:
-            self.replay = None
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.replay = None
 
     def observe(
         self,

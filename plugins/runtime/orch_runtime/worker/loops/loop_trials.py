@@ -16,7 +16,8 @@ import math
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -301,7 +302,7 @@ class Experiment:
 
         def observe(callers: Callers) -> None:
             # The places lead back to this frame, and a cycle would keep the loop's iterator alive after a `break`.
-            seen[0] = site.observe(callers, self.limit_bytes, start, self.unsent)._replace(places={})
+            seen[0] = replace(site.observe(callers, self.limit_bytes, start, self.unsent), places={})
 
         task = replace(self.task, chosen=tuple(self.task.chosen[0] for _ in positions))
         try:

@@ -75,7 +75,8 @@ class MergedPasses(Passes):
             self._undo()
 
     def _undo(self) -> None:
-        self.site.variables.undo(undoable(self.observed.changed))
+        changed = self.observed.changed
+        self.site.variables.undo(undoable(changed) if changed else ())
 
     def drop(self) -> None:
         self.forget()

@@ -33,19 +33,19 @@ def take_extremes(report: PassReport, evidence: LoopEvidence) -> dict[str, float
     return {logged_name(name): float(report.logged.pop(name)) for name in names}
 
 
-def read_loss(report: PassReport, loss: Tensor, data: Any, wanted: Collection[str] | None) -> None:
+def read_loss(report: PassReport, loss: Tensor, data: Any, wanted: frozenset[str] | None) -> None:
     """Add the divisors of `loss` and a checksum of its graph to `report`. With None, all divisors are wanted."""
-    prefix = f"{divisors.IN_GRAPH}{report.backward_calls} "
-    in_graph = None if wanted is None else [name for name in wanted if name.startswith(prefix)]
-    found, graph = divisors.read_graph(loss, report.backward_calls, in_graph)
     if wanted is None:
-        found |= {
-            name: divisors.count_in_data(data, name)
-            for name in divisors.names_in_data(data, divisors.paddings_of(loss))
-        }
+        in_graph = None
+        in_data = divisors.names_in_data(data, divisors.paddings_of(loss))
     else:
-        found |= {name: divisors.count_in_data(data, name) for name in wanted if name.startswith(divisors.IN_DATA)}
-    report.counts |= {name: _number(count) for name, count in found.items() if count is not None}
+        in_graph, in_data = divisors.by_source(wanted, report.backward_calls)
+    found, graph = divisors.read_graph(loss, report.backward_calls, in_graph)
+    for name in in_data:
+        found[name] = divisors.count_in_data(data, name)
+    for name, count in found.items():
+        if count is not None:
+            report.counts[name] = _number(count)
     report.graph = zlib.crc32(graph.to_bytes(4), report.graph)
     report.backward_calls += 1
 
@@ -95,7 +95,8 @@ def weigh_logged(report: PassReport, evidence: LoopEvidence, batch_size: int) ->
             continue
         if (weight := (usual or report.counted) if weight is None else weight) != usual:
             report.logged_weights[name] = weight
-    report.logged |= {name + OF_SHARDS: report.logged.pop(name) for name in impossible}
+    for name in impossible:
+        report.logged[name + OF_SHARDS] = report.logged.pop(name)
     return impossible
 
 

@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 import numpy as np
@@ -50,7 +50,7 @@ class Merger:
         self._device = device
         self._refuse = refuse
         self.created: dict[Path, Blueprint] = {}  # the objects to build before the changes are applied
-        self.starts: Sequence[Mapping[str, float]] = ()  # of each shard: see :func:`starts_of`
+        self.starts: list[Mapping[str, float]] = []  # of each shard: see :func:`starts_of`
 
     def merge_parts(self, parts: Sequence[Outcome]) -> Mapping[str, Any]:
         """Apply the merged changes of a batch's `parts` to the script's variables, and return their merged results."""

@@ -15,7 +15,7 @@ import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -296,7 +296,8 @@ class WholeBatch:
         if steps.work.task.rehearsal:
             return
         message = ShardMessage(dtypes=dtypes_of(observed.places), created=observed.created)
-        message.starts = starts_of(observed.outcome.changes, site.variables.start)
+        if observed.outcome.changes:
+            message.starts = starts_of(observed.outcome.changes, site.variables.start)
         evidence = self._evidence
         if self._tried is not None and self._tried[0] == steps.next_step:
             message.weighting = evidence.weighting_checksum
@@ -452,19 +453,19 @@ class WholeBatch:
             return lambda places: None
         messages = self.received()
         evidence = self._adopt(site, [*messages.values()], loader)
-        self.findings.has_merged = self.findings.has_merged or any(message.parts for message in messages.values())
-        parts = [
-            part
-            for shard, size in enumerate(sizes)
-            if size
-            for part in (messages.get(Shard(shard)) or ShardMessage()).parts or [Outcome(counts={SAMPLES: size})]
-        ]
         merger = Merger(site, evidence, self.device(), self._guard.wrong)
-        merger.created = {path: plan for message in messages.values() for path, plan in message.created.items()}
-        merger.starts = [message.starts for message in messages.values()]
+        parts: list[Outcome] = []
+        dtypes: dict[str, str] = {}
+        for shard, size in enumerate(sizes):
+            message = messages.get(Shard(shard)) or ShardMessage()
+            self.findings.has_merged |= bool(message.parts)
+            dtypes |= message.dtypes
+            merger.created |= message.created
+            merger.starts.append(message.starts)
+            if size:
+                parts += message.parts or [Outcome(counts={SAMPLES: size})]
         results = merger.merge_sequence(parts) if loader.adds_passes else merger.merge_parts(parts)
         self._log_extremes(results)
-        dtypes = {name: dtype for message in messages.values() for name, dtype in message.dtypes.items()}
 
         def assign(places: Mapping[str, Place]) -> None:
             site.assign(results, dtypes, places, self.device())
@@ -476,11 +477,11 @@ class WholeBatch:
     def _log_extremes(self, results: Mapping[str, Any]) -> None:
         """Add the logged maxima and minima among the batch's `results` to the step's and the epoch's logged values."""
         steps = self._steps
-        logged = {name: value for label, value in results.items() if (name := pass_weights.name_logged_as(label))}
-        if logged:
-            steps.history.means = {**steps.history.means, **logged}
-        if logged and not steps.guard.is_skipped:
-            steps.epoch.totals.log(logged, steps.cursor.size)
+        for label, value in results.items():
+            if name := pass_weights.name_logged_as(label):
+                steps.history.means = {**steps.history.means, name: value}
+                if not steps.guard.is_skipped:
+                    steps.epoch.totals.log({name: value}, steps.cursor.size)
 
     def _adopt(self, site: LoopSite, messages: Sequence[ShardMessage], loader: Loader) -> LoopEvidence:
         """Add the findings in the shards' `messages` to those of the loop, and return them."""

@@ -161,8 +161,10 @@ class UpdatedFiles:
 
     def end_point(self) -> None:
         """Record what the code of the present point has left in the files that it has changed."""
-        changed, self._open = self._open, {}
         self._moved.clear()
+        if not (self._open or self._expected):
+            return
+        changed, self._open = self._open, {}
         for path, row in changed.items():
             with suppress(sqlite3.Error):  # the update then counts as interrupted
                 self._execute("UPDATE updates SET after = ? WHERE rowid = ?", _checksum(path), row)

@@ -7,7 +7,8 @@ discarded.
 
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Protocol
 

@@ -18,6 +18,7 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor, nn
 
@@ -147,8 +148,7 @@ def _without_positions(packed: Any) -> Any:
     return packed
 
 
-@dataclass(frozen=True, slots=True)
-class Start:
+class Start(msgspec.Struct, frozen=True):
     """A record of the values that passes may change, such as buffers and gradients, taken when a batch begins."""
 
     buffers: Sequence[Tensor]  # copies: passes change them
@@ -159,7 +159,7 @@ class Start:
     others: Frozen  # all other prepared and kept objects, except those that are read late
     omitted: Collection[int] = ()  # the positions of the `grads` that a state leaves out: see `leftover_gradients.py`
     habit: str = ""  # what the script does with `grads`
-    scalers: Mapping[str, torch.amp.GradScaler] = field(default_factory=dict)  # copies of those that `others` lacks
+    scalers: Mapping[str, torch.amp.GradScaler] = {}  # copies of those that `others` lacks
 
     @classmethod
     def of(cls, prepared: Prepared, buffers: Sequence[Tensor] | None = None) -> Start:

@@ -8,7 +8,8 @@ batches or before an exit.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import astuple, dataclass, field, replace
+from copy import replace
+from dataclasses import astuple, dataclass, field
 from typing import Any, Protocol
 
 import msgspec

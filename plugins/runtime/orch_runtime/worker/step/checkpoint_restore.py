@@ -1,7 +1,7 @@
 """The task in which a worker reads a checkpoint and makes it its training state."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 
 from orch_core.contracts.errors import ConfigurationError

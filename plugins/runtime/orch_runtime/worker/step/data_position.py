@@ -7,7 +7,7 @@ training state. Only this module assigns that record's fields `cursor`, `cuts`, 
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from copy import replace
 from typing import NamedTuple
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind, with_resharding

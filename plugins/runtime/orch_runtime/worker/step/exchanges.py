@@ -6,7 +6,7 @@ change in the same way. It does not increase the count of training steps.
 
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Shard

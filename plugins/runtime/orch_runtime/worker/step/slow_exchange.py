@@ -54,9 +54,9 @@ class SlowExchange:
         `parts` has the reports that the members sent at the end of this step. Advice is returned at the moment when all
         of them have reported a slow exchange for `SLOW_STEPS` steps in a row.
         """
-        now = time.perf_counter()
         self.report = ()
         if self._times is not None:
+            now = time.perf_counter()
             passes_s, ended_at = self._times
             exchange_s = now - (self._reducer.overlap.began_at or ended_at)
             if exchange_s > passes_s and now - ended_at > max(LEAST_WAIT_S, LEAST_WAIT_SHARE * passes_s):

@@ -34,8 +34,9 @@ class SparseUpdates:
 
     def restore(self) -> None:
         """Restore the script's settings. An exception in ``step()`` skips the hook that usually does that."""
-        self._open_steps = 0
-        self._restorers.close()
+        if self._open_steps:
+            self._open_steps = 0
+            self._restorers.close()
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
         groups = [group for group in optimizer.param_groups if _has_sparse_gradient(group)]
@@ -64,7 +65,7 @@ class SparseUpdates:
     def _end(self) -> None:
         self._open_steps -= 1
         if not self._open_steps:
-            self.restore()
+            self._restorers.close()
 
 
 def _has_sparse_gradient(group: dict[str, Any]) -> bool:

@@ -1,7 +1,7 @@
 """The position and the state with which the script of a new, joining or resumed worker starts to train."""
 
 from collections.abc import Callable
-from dataclasses import replace
+from copy import replace
 
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.worker.diagnostics.reproducibility import REPEATED_EPOCH

@@ -168,7 +168,7 @@ class StateComparison:
         """
         members, self._members = self._members, {}
         has_saved = self._checkpoints.begun != self._saves
-        was_thorough = self._is_thorough(step)
+        was_thorough = self._state.blocks is not None and self._is_thorough(step)
         self._saves = self._checkpoints.begun
         has_joiners = self._bridge.feeds.has_joiners
         is_wanted = any(part.compares for part in results.parts)
@@ -184,7 +184,7 @@ class StateComparison:
         self._is_requested = not is_complete and (compared > 0 or is_wanted)
         # A checkpoint for --keep-best begins after the barrier, whose comparison may have sampled only one block.
         is_covered = is_complete and self._fewest_copies(results) > 0
-        self._owes_thorough = self._state.blocks is not None and was_thorough and not is_covered
+        self._owes_thorough = was_thorough and not is_covered
         if compared and results.difference is not None:
             self._respond(results, step, plan, members.get(results.ended_in, ()))
         elif is_complete:

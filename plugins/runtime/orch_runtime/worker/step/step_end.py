@@ -9,9 +9,11 @@ joiner, from the member that it catches up with. Their effect is the same in all
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from functools import partial
 from typing import NoReturn
+
+import msgspec
 
 from orch_core import failpoints, telemetry
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding, planned_resharding
@@ -48,18 +50,17 @@ VALUES = (0, 0)  # the key of the new parameter values in the results of an upda
 logger = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class StepWork:
+class StepWork(msgspec.Struct):
     """This worker's bookkeeping for one training step or evaluation. It is replaced when the next one begins."""
 
     ends_epoch: bool = False  # the epoch ends with this batch
     members_cursor: Cursor | None = None  # the members' cursor, if their results have already arrived
     before: Cursor | None = None  # the cursor to return to after a protocol step without gradients
-    evaluated: Mapping[str, float] = field(default_factory=dict)  # the means, if it was an evaluation
+    evaluated: Mapping[str, float] = {}  # the means, if it was an evaluation
     payload: str = ""  # the string that this worker sends in a gather
-    found: list[str] = field(default_factory=list)  # the findings of its stream readers, which are sent to all members
+    found: list[str] = []  # the findings of its stream readers, which are sent to all members
     gathered: Sequence[str] = ()  # the payload or findings of every member
-    outcomes: dict[Shard, bytes] = field(default_factory=dict)  # of its own passes; in the end, those of all shards
+    outcomes: dict[Shard, bytes] = {}  # of its own passes; in the end, those of all shards
     task: Pass | None = None  # the newest pass
     began: float = 0.0  # when that pass began, by time.perf_counter()
     data_checksum: int = 0  # a checksum of part of shard 0's data, if this worker has read that shard
@@ -69,7 +70,7 @@ class StepWork:
     is_local: bool = False  # the step exchanges no gradients
     passes: int = 0
     bytes_sent: int = 0
-    waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
+    waits: list[tuple[int, int]] = []  # waits for members, by time.perf_counter_ns()
     passes_s: float = 0.0  # the total duration of the finished passes
 
     def count_traffic(self, group: PeerGroup | None, sent_before: int) -> int:
@@ -385,9 +386,7 @@ class StepEnd:
             state.record_evaluation(evaluated)
         state.report_restarted(reducer.apply(results, keep=keep, drops_staged=ruling.drops_staged_state))
         saves = self._checkpoints.followed if self._guard.holds_checkpoints else requested_saves
-        self._replaces_missed_save = saves <= self._checkpoints.followed and any(
-            part.missed_save for part in results.parts
-        )
+        self._replaces_missed_save = saves <= self._checkpoints.followed and results.missed_save
         self._checkpoints.decide(saves, ended_in, state.global_step, evaluated)
         if self._stepper.shards != reducer.shards:
             state.reshard()

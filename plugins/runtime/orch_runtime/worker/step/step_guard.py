@@ -27,7 +27,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from numbers import Integral
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -92,7 +92,7 @@ class Ruling(msgspec.Struct, frozen=True):
 ORDINARY = Ruling()
 
 
-class OpenedStep(NamedTuple):
+class OpenedStep(msgspec.Struct, frozen=True):
     """Details of the current step, used to find the samples or the worker that caused a NaN or a loss spike."""
 
     locate: Locate
@@ -199,8 +199,8 @@ class StepGuard:
         """
         began = time.perf_counter()
         step = self._state.global_step
-        if listed := next((bounds for bounds in self._listed if bounds[0] <= step <= bounds[1]), None):
-            ruling = self._skip_listed(step, listed)
+        if listed := [bounds for bounds in self._listed if bounds[0] <= step <= bounds[1]]:
+            ruling = self._skip_listed(step, listed[0])
         elif self._guard is None or results.difference is not None:  # differing states explain any measurement
             ruling = ORDINARY
         else:

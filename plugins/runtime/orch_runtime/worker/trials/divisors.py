@@ -5,6 +5,7 @@ from the last nodes of the loss's autograd graph. `torch.compile` hides that gra
 are counted too.
 """
 
+import functools
 import math
 import zlib
 from collections.abc import Collection, Iterator
@@ -45,6 +46,13 @@ def read_graph(loss: Tensor, call: int, wanted: Collection[str] | None) -> tuple
         if len(kinds) >= LAST_NODES and wanted is not None and len(divisors) == len(wanted):
             break
     return divisors, zlib.crc32(" ".join(kinds[:LAST_NODES]).encode())
+
+
+@functools.cache
+def by_source(names: frozenset[str], call: int) -> tuple[list[str], list[str]]:
+    """Return those of `names` that are in the graph of a pass's backward call number `call`, and those in its data."""
+    in_graph = [name for name in names if name.startswith(f"{IN_GRAPH}{call} ")]
+    return in_graph, [name for name in names if name.startswith(IN_DATA)]
 
 
 def paddings_of(loss: Tensor) -> set[int]:

@@ -9,6 +9,7 @@ import functools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import Any
 
 import msgspec
@@ -188,15 +189,16 @@ def _combine(rule: str, parts: Parts) -> Any:
 
 
 def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
-    counted = [(value, weight) for value, weight in zip(values, weights, strict=True) if weight] or [(values[0], 1.0)]
-    first = counted[0][0]
-    are_floats = {*map(type, values)} == {float}  # as the loss of every step is
-    if all(value == first if are_floats else is_equal(value, first) for value, _ in counted):
+    counted = [*compress(values, weights)] or [values[0]]
+    first = counted[0]
+    are_floats = {*map(type, counted)} == {float}  # as the loss of every step is
+    is_constant = len({*counted}) == 1 if are_floats else all(is_equal(value, first) for value in counted)
+    if is_constant:
         return first
-    if not (are_floats or all(_is_real(value) and _shape(value) == _shape(first) for value, _ in counted)):
+    if not (are_floats or all(_is_real(value) and _shape(value) == _shape(first) for value in counted)):
         raise TypeError("only real numbers of one shape have a mean")
-    total = sum([weight for _, weight in counted])
-    return sum([value * (weight / total) for value, weight in counted])
+    total = sum(weights)
+    return sum([value * (weight / total) for value, weight in zip(values, weights, strict=True) if weight])
 
 
 def is_close(value: Any, other: Any, allowed: float) -> bool:

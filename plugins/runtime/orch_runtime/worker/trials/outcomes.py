@@ -1,9 +1,10 @@
 """The outcome (loss, results and side effects) of computing a part of a batch, and the merging of such outcomes."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
 from typing import Any, NamedTuple
 
+import msgspec
 from torch import Tensor
 
 from orch_runtime.worker.trials.merge_rules import ADD, LAST, MEANS, SAMPLES, Parts
@@ -33,8 +34,7 @@ class Piece(NamedTuple):
     scale: float = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(msgspec.Struct, frozen=True):
     """Everything that a forward and backward pass has produced, apart from the gradient.
 
     Attributes:
@@ -46,9 +46,9 @@ class Outcome:
     """
 
     loss: float | None = None
-    results: Mapping[str, Any] = field(default_factory=dict)
-    changes: Changes = field(default_factory=dict)
-    counts: Mapping[str, float] = field(default_factory=dict)
+    results: Mapping[str, Any] = {}
+    changes: Changes = {}
+    counts: Mapping[str, float] = {}
     parts: Sequence[Outcome] = ()
 
     @property

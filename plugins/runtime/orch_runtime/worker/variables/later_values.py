@@ -6,8 +6,9 @@ After a pass, they cover only one shard. The caller merges them, and puts the ba
 import functools
 from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from types import CodeType, FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -23,7 +24,7 @@ from orch_runtime.worker.variables.variable_table import SCALARS
 MEASURES = frozenset({"__len__", "device", "dim", "dtype", "ndim", "numel", "shape", "size"})
 
 
-class Place(NamedTuple):
+class Place(msgspec.Struct, frozen=True):
     """The place of a value: ``holder[key] is value``. `is_only_measured` means that only its shape is read."""
 
     holder: Any
@@ -32,7 +33,7 @@ class Place(NamedTuple):
     is_only_measured: bool = False
 
 
-class Callers(NamedTuple):
+class Callers(msgspec.Struct, frozen=True):
     """The frame that runs the training loop's body, and the script's frames that it has called, innermost first."""
 
     loop: FrameType
@@ -69,10 +70,10 @@ def later_places(
         lasting: The ids of the objects that existed before the pass.
         changing: The loop's other variables that passes are known to change.
     """
-    loop, helpers, _ = callers
+    loop = callers.loop
     accesses = variable_liveness.read_later(loop, function)
     places = places_in(loop, [access for access in accesses if access[0] in temporaries])
-    for frame in helpers:
+    for frame in callers.helpers:
         variables = frame_variables.variables(frame)
         excluded = {
             name
@@ -111,7 +112,7 @@ def places_in(frame: FrameType, accesses: Collection[Access], where: str = "") -
     places: dict[str, Place] = {}
     for name, place in _places(frame, accesses) if accesses else ():
         is_read = name + where in places and not places[name + where].is_only_measured
-        places[name + where] = place._replace(is_only_measured=False) if is_read else place
+        places[name + where] = msgspec.structs.replace(place, is_only_measured=False) if is_read else place
     return places
 
 
@@ -124,9 +125,8 @@ def _places(frame: FrameType, accesses: Collection[Access]) -> Iterator[tuple[st
         holder: Any = known
         key = name
         value = known[name]
-        while keys:
-            attributes = {} if isinstance(value, Tensor) else getattr(value, "__dict__", {})
-            inside = value if isinstance(value, Mapping) else attributes
+        while keys and not isinstance(value, Tensor):
+            inside = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
             if keys[0] not in inside:
                 break
             holder = inside

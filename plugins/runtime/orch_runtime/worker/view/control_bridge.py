@@ -9,7 +9,7 @@ the state and the results of steps. These are typical calls::
     receiving thread    bridge.queue_state(...); bridge.queue_results(...)
 """
 
-import dataclasses
+import copy
 import math
 import queue
 import threading
@@ -478,7 +478,7 @@ class ControlBridge:
             if cursor is not None and is_training_step:
                 self._received_cursor = cursor.after_iteration()
             elif (before := self._received_cursor) is not None and not is_training_step:
-                self._received_cursor = dataclasses.replace(before, evaluations=before.evaluations + 1)
+                self._received_cursor = copy.replace(before, evaluations=before.evaluations + 1)
             return True
 
     # ---------------------------------------------------------------- the control thread

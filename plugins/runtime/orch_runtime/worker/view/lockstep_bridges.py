@@ -16,7 +16,7 @@ number of members.
 """
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
+from copy import replace
 from typing import Any
 
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
