@@ -20,8 +20,9 @@ from typing import Any
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.telemetry import COORDINATOR_RESTART_S, sampling
-from orch_dashboard_panel.status_types import JobStatusJson, ViewJson, WorkerRow
+from orch_dashboard_panel.status_types import JobStatusJson, ViewJson
 from orch_dashboard_panel.store import Event, Store
+from orch_runtime.api.status import WorkerRow
 
 HEARTBEAT_TIMEOUT_S = 2.0  # the leader considers a worker unreachable after this long without a heartbeat
 FRESH_S = 5.0  # older metric points are ignored
@@ -115,8 +116,7 @@ def events_with_outages(store: Store, status: JobStatusJson, now_s: float) -> li
     so they wrongly report a network partition. A coordinator that was started by hand has no agent, so its death has to
     be inferred. Every agent reports such an outage, and only the first report of its start and of its end is kept.
     """
-    with store.lock:
-        events = [*store.events]
+    events = store.all_events()
     deaths = [event for event in events if event.name == DIED]
     restarts = [one for one in events if one.name == LEADER and one.attributes.get("orch.cause") == "restarted"]
     present = open_partitions(status) or ()

@@ -11,7 +11,6 @@ import logging
 import socket
 import sqlite3
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
@@ -34,7 +33,7 @@ from orch_dashboard_panel.rule_book import RuleBook
 from orch_dashboard_panel.rules import RULES_FILE, RuleError, level_of
 from orch_dashboard_panel.sqlite_storage import FILE, EarlierRuns, TelemetryDatabase
 from orch_dashboard_panel.status_types import DashboardFields, DashboardStatus, TelemetryState
-from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
+from orch_dashboard_panel.store import Event, Logged, Store, Value, taken
 
 TICK_S = 0.25
 HOSTS_S = 1.0
@@ -48,8 +47,6 @@ LATE_S = 2.0  # points of the last seconds may still be on their way to the stor
 OLD_STATUS_S = 10.0  # a status is due every second, and takes some more without a leader
 SENT_BY_ALL_JOBS = ("orch.raft.term", "orch.view.number", "process.uptime")
 SILENCE_RETENTION_S = 86_400.0
-NEW_PHASES_LIMIT = 20_000  # between two ticks
-NEW_SPANS_LIMIT = 2_000
 ALERT_EVENT = "orch.alert."
 HISTORY_EVENTS = frozenset({f"{ALERT_EVENT}{state}" for state in (State.FIRING, State.RESOLVED)})
 STAND_IN_ALERT = "SubmittingHostLost"
@@ -96,10 +93,8 @@ class DashboardState:
         self._grouping = Grouping()
         self.summaries = metric_summaries.Summaries(self.store)
         self._is_large = False
-        self._connectivity: tuple[float, dict[str, Any]] = (
-            -CONNECTIVITY_INTERVAL_S,
-            {},
-        )  # of a large job: its time, and the result
+        self._connectivity: dict[str, Any] = {}  # the last result, which a large job reuses
+        self._connectivity_s = -CONNECTIVITY_INTERVAL_S  # when it was computed
         self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         self._due_s[self._measure_status] = 0.0
         if job.coordinators_move:
@@ -107,10 +102,6 @@ class DashboardState:
         self._is_on_standby = self._has_failed = self._has_earlier_runs = False
         self._copied: str | None = None  # the text of `rule_file_copy`
         self._sent_s: dict[str, float] = {}
-        self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
-        self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
-        self.store.phase_listeners.append(self._new_phases.extend)
-        self.store.span_listeners.append(self._new_spans.append)
         self.store.listeners.append(lambda event: self.feed.send("events", lambda: self._as_listed(event)))
 
     def load(self) -> None:
@@ -128,9 +119,8 @@ class DashboardState:
                 self.alerts.silences[silence.id] = silence
         self.reload_rules(self.clock())  # an alert is restored only if its rule is known
         saved_s = 0.0
-        for body in (
-            () if self.job.stands_in else self.history.load_records(ALERTS)
-        ):  # others have sent alerts since then
+        bodies = () if self.job.stands_in else self.history.load_records(ALERTS)  # others have sent alerts since then
+        for body in bodies:
             with contextlib.suppress(*UNREADABLE_RECORD):
                 saved_s = max(saved_s, self.alerts.resume([body], self.now_s))
         self._grouping.resume(self.alerts, saved_s)
@@ -350,13 +340,15 @@ class DashboardState:
     def describe(self, alert: Alert) -> dict[str, Any]:
         return {**asdict(alert), "severity": alert.severity, "muted_by": self.alerts.muted_by(alert, self.clock())}
 
+    def describe_alerts(self) -> list[dict[str, Any]]:
+        return [self.describe(alert) for alert in self.alerts.active]
+
     def alert_history(self) -> list[dict[str, Any]]:
         """Return the times at which alerts fired or were resolved, newest first.
 
         The history is stored as events, so it survives a restart of the dashboard.
         """
-        with self.store.lock:
-            events = [event for event in self.store.events if event.name in HISTORY_EVENTS]
+        events = [event for event in self.store.all_events() if event.name in HISTORY_EVENTS]
         return [
             {
                 "at_s": event.at_s,
@@ -388,12 +380,11 @@ class DashboardState:
         return [listed for listed in self.events() if listed.attributes is event.attributes]
 
     def describe_connectivity(self) -> dict[str, Any]:
-        if not self.is_large or abs(self.clock() - self._connectivity[0]) >= CONNECTIVITY_INTERVAL_S:
-            self._connectivity = (
-                self.clock(),
-                compute_connectivity(self.job.status, self.store, self.now_s, is_large=self.is_large).to_json(),
-            )
-        return self._connectivity[1]
+        if not self.is_large or abs(self.clock() - self._connectivity_s) >= CONNECTIVITY_INTERVAL_S:
+            self._connectivity_s = self.clock()
+            found = compute_connectivity(self.job.status, self.store, self.now_s, is_large=self.is_large)
+            self._connectivity = found.to_json()
+        return self._connectivity
 
     def describe_hosts(self) -> dict[str, Any]:
         """Return a summary of each host's workers, with unusual hosts first.
@@ -422,11 +413,11 @@ class DashboardState:
 
     def _send_changes(self) -> None:
         self.feed.send("job", self.describe_job, is_state=True)
-        self.feed.send("alerts", lambda: [self.describe(alert) for alert in self.alerts.active], is_state=True)
+        self.feed.send("alerts", self.describe_alerts, is_state=True)
         self.feed.send("insights", self.describe_insights, is_state=True)
         self.feed.send("reach", self.describe_connectivity, is_state=True)
         self._send_phases()
-        if new := [self._new_spans.popleft() for _ in range(len(self._new_spans))]:
+        if new := taken(self.store.unsent_spans):
             self.feed.send("spans", lambda: new)
         topics = self.feed.topics
         self._sent_s = {topic: at_s for topic, at_s in self._sent_s.items() if topic in topics}
@@ -436,8 +427,7 @@ class DashboardState:
 
     def _send_phases(self) -> None:
         """Send browsers the newly received timings of step phases, as one list per field to keep the message small."""
-        new = [self._new_phases.popleft() for _ in range(len(self._new_phases))]
-        if new:
+        if new := taken(self.store.unsent_phases):
             names = ("start_s", "end_s", "step", "worker", "name")
             self.feed.send("phases", lambda: {name: [getattr(phase, name) for phase in new] for name in names})
 

@@ -107,12 +107,11 @@ class InsightQueries:
         return self._store.phases(self.now_s - last_s, self.now_s, name)
 
     def spans(self, last_s: float, *names: str) -> list[Span]:
-        with self._store.lock:
-            return [s for s in self._store.spans if s.name in names and self.now_s - last_s <= s.end_s <= self.now_s]
+        return [s for s in self._store.all_spans() if s.name in names and self.now_s - last_s <= s.end_s <= self.now_s]
 
     def events(self, last_s: float) -> list[Event]:
-        with self._store.lock:
-            return [e for e in self._store.events if max(self.now_s - last_s, self._resumed_s) <= e.at_s <= self.now_s]
+        since_s = max(self.now_s - last_s, self._resumed_s)
+        return [event for event in self._store.all_events() if since_s <= event.at_s <= self.now_s]
 
 
 @functools.cache

@@ -372,7 +372,7 @@ def slow_recovery(figures: InsightQueries) -> Iterator[Insight]:
         return
     parts: defaultdict[str, float] = defaultdict(float)
     for span in figures.spans(6 * WINDOW_S, *_ADVICE):
-        parts[span.name] += span.end_s - span.start_s
+        parts[span.name] += span.duration_s
     longest = max(parts, key=lambda name: parts[name]) if parts else "detect"
     longest_share = parts[longest] / sum(parts.values()) if parts else 0.0
     yield Insight(
@@ -392,7 +392,7 @@ def _recoveries(figures: InsightQueries, last_s: float) -> list[list[float]]:
     """Return the durations that the workers reported for each failure recovery in the last `last_s` seconds."""
     durations: defaultdict[str, list[float]] = defaultdict(list)
     for span in figures.spans(last_s, "recovery"):
-        durations[span.trace].append(span.end_s - span.start_s)
+        durations[span.trace].append(span.duration_s)
     return [*durations.values()]
 
 

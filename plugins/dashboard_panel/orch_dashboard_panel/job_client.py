@@ -20,6 +20,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.network.hosts import own_address
 from orch_dashboard_panel.status_types import JobStatusJson
+from orch_dashboard_panel.tasks import end_process
 
 DESCRIPTION = "job.json"
 SUMMARY = "summary.json"
@@ -87,7 +88,8 @@ class Job:
         status = self.status
         if status.get("status") != "failed" or not self.is_over or (status.get("summary") or {}).get("left"):
             return ""
-        return str((status.get("failure") or {}).get("message") or status.get("message") or "see orch status")
+        failure = status.get("failure")
+        return str((failure and failure.get("message")) or status.get("message") or "see orch status")
 
     @property
     def has_ended_since_start(self) -> bool:
@@ -203,7 +205,7 @@ class Job:
         except TimeoutError as error:
             raise JobError(f"orch {words[0]} has not ended within {timeout_s:.0f} s") from error
         finally:
-            await _end(process)
+            await end_process(process)
         if process.returncode and not (may_be_partial and output):
             raise JobError(stderr_text.decode(errors="replace").strip().removeprefix("orch: "))
         return output.decode(errors="replace").strip()
@@ -226,7 +228,7 @@ class Job:
                     logger.warning("event=no-status job=%s code=%d said=%r", self.name, code, await stderr_text)
             finally:
                 stderr_text.cancel()
-                await _end(process)
+                await end_process(process)
         except (OSError, ValueError) as error:
             logger.warning("event=no-status job=%s error=%r", self.name, error)
 
@@ -269,10 +271,3 @@ async def _last_line(output: asyncio.StreamReader) -> str:
     while line := await output.readline():
         last = line.strip() or last
     return last.decode(errors="replace")
-
-
-async def _end(process: asyncio.subprocess.Process) -> None:
-    if process.returncode is None:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-    await process.wait()

@@ -8,7 +8,6 @@ A failed delivery is retried, so a receiver may get a notification twice.
 
 import asyncio
 import base64
-import contextlib
 import copy
 import json
 import logging
@@ -28,6 +27,7 @@ from tenacity import AsyncRetrying, retry_if_exception, stop_after_attempt, wait
 from orch_dashboard_panel.access_control import is_loopback
 from orch_dashboard_panel.alerts import Alert, Alerts, State
 from orch_dashboard_panel.rules import Receiver
+from orch_dashboard_panel.tasks import cancel_all, end_process
 
 SEND_TIMEOUT_S = 10.0
 QUEUE_LIMIT = 100  # notifications that wait for one receiver, per alert name
@@ -177,9 +177,7 @@ class Sender:
             await queue.join()
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     async def _serve(self, queue: asyncio.Queue[Notification]) -> None:
         retrying = AsyncRetrying(
@@ -256,11 +254,8 @@ async def _execute(argv: Sequence[str], body: bytes) -> None:
     try:
         async with asyncio.timeout(SEND_TIMEOUT_S):
             await process.communicate(body)
-    except BaseException:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()
-        raise
+    finally:
+        await end_process(process)
     if process.returncode:
         raise RuntimeError(f"{argv[0]} ended with exit code {process.returncode}")
 

@@ -20,15 +20,15 @@ import numpy as np
 import orjson
 
 from orch_core.contracts.event_kinds import EventKind
-from orch_dashboard_panel import job_history, rule_preview, trace_summaries, traces, worker_output
+from orch_dashboard_panel import rule_preview, trace_summaries, traces, worker_output
 from orch_dashboard_panel.api.alerts import rule_report
 from orch_dashboard_panel.api.job import describe_views
-from orch_dashboard_panel.api.spans_and_events import stored_trace
+from orch_dashboard_panel.api.spans_and_events import describe_history, stored_trace
 from orch_dashboard_panel.dashboard_state import DashboardState
 from orch_dashboard_panel.promql import QueryError, evaluate, parse
 from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.status_types import PageStatus
-from orch_dashboard_panel.store import Event, Span, SpanKind
+from orch_dashboard_panel.store import Event, SpanKind
 
 SERIES_LIMIT = 400
 POINTS_LIMIT = 1200
@@ -117,14 +117,9 @@ def _status(board: DashboardState) -> PageStatus:
     return {**board.describe_job(), "now_s": board.now_s}
 
 
-def _spans(board: DashboardState) -> list[Span]:
-    with board.store.lock:
-        return [*board.store.spans]
-
-
 def _traces(board: DashboardState, events: list[Event], status: PageStatus) -> dict[str, Any]:
     """Return the steps, recoveries and checkpoints that the Traces page offers."""
-    spans = [span for span in _spans(board) if span.kind is not SpanKind.OTHER]
+    spans = [span for span in board.store.all_spans() if span.kind is not SpanKind.OTHER]
     now_s = np.inf if board.job.has_result else board.now_s
     return {
         "steps": traces.recent_steps(board.store, board.job.resumed_s, now_s, is_large=bool(status.get("is_large"))),
@@ -166,12 +161,10 @@ KINDS: Final[Mapping[str, Callable[..., Any]]] = {
     "phases": lambda board: board.store.phase_columns(
         max(board.job.resumed_s, board.now_s - PHASES_S), np.inf, PHASES_LIMIT
     ),
-    "traces": lambda board: asyncio.to_thread(_traces, board, [*board.events()], _status(board)),
+    "traces": lambda board: asyncio.to_thread(_traces, board, board.events(), _status(board)),
     "trace": stored_trace,
-    "details": lambda board: job_history.with_span_details(
-        board.job.status.get("history") or {}, _spans(board), board.events()
-    ),
-    "alerts": lambda board: [board.describe(alert) for alert in board.alerts.active],
+    "details": describe_history,
+    "alerts": DashboardState.describe_alerts,
     "alert_history": lambda board: board.alert_history()[:EVENTS_LIMIT],
     "rules": _rules,
     "silences": lambda board: [silence.to_json() for silence in board.alerts.silences.values()],

@@ -6,45 +6,9 @@ of another release, and because the dashboard starts before the first status arr
 
 from typing import Any, Literal, NotRequired, Required, TypedDict
 
+from orch_runtime.api.status import CoordinatorRow, FailureJson, NewestCheckpoint, ProblemRow, WorkerRow
+
 TelemetryState = Literal["received", "missing", "off"]
-
-
-class BlocksJson(TypedDict):
-    """A worker's share of the job's embedding tables, and their traffic in its last step."""
-
-    blocks: int
-    rows: int
-    missing_copies: int
-    bytes_sent: int
-    bytes_received: int
-
-
-class WorkerRow(TypedDict):
-    """A worker's newest report to the leader."""
-
-    id: str
-    pid: int | None
-    host: str
-    state: str
-    shards: list[int]
-    step: int | None
-    doing: str
-    pass_ms: float
-    owned_bytes: NotRequired[int]
-    blocks: NotRequired[BlocksJson | None]
-    other_pids: NotRequired[list[int]]
-    reached: NotRequired[list[str]]  # the peers that have answered its connection probes
-    unreachable: NotRequired[list[str]]
-
-
-class CoordinatorRow(TypedDict):
-    """A coordinator's address and its role in the consensus."""
-
-    id: str
-    address: str
-    host: NotRequired[str | None]
-    pid: int | None
-    role: str
 
 
 class ViewJson(TypedDict, total=False):
@@ -54,29 +18,6 @@ class ViewJson(TypedDict, total=False):
     members: list[Any]  # their form differs between a running job and its summary
     at_s: float  # since the job's start
     cause: str
-
-
-class FailureJson(TypedDict, total=False):
-    """The error that has ended a job."""
-
-    worker: str
-    message: str
-
-
-class NewestCheckpoint(TypedDict):
-    """The job's newest complete checkpoint."""
-
-    name: str
-    step: int | None
-    age_s: float | None
-
-
-class ProblemRow(TypedDict):
-    """A problem that needs the user's attention."""
-
-    kind: str
-    text: str
-    remedy: str
 
 
 class PartitionRow(TypedDict):

@@ -30,6 +30,8 @@ PHASES_LIMIT = 300_000  # 40 B each; ten minutes of 8 workers at 10 steps/s
 SAME_START_S = 0.001  # two exports of one phase convert its times separately
 UNSAVED_PHASES_LIMIT = 100_000
 UNSAVED_LOGGED_LIMIT = 100_000
+UNSENT_PHASES_LIMIT = 20_000  # between two updates of the live feed
+UNSENT_SPANS_LIMIT = 2_000
 SPANS_LIMIT = 10_000  # of each `SpanKind`
 EVENTS_LIMIT = 5_000
 NAMES_LIMIT = 10_000  # distinct worker and phase names
@@ -136,6 +138,10 @@ class Span:
     error: str = ""
 
     @property
+    def duration_s(self) -> float:
+        return self.end_s - self.start_s
+
+    @property
     def kind(self) -> SpanKind:
         """The span's group. A script may use the names of orch's spans, but those also have orch's attributes."""
         kind = _SPAN_KINDS.get(self.name)
@@ -227,14 +233,14 @@ class Store:
     def __init__(self, series_limit: int = SERIES_LIMIT, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
         self.lock = threading.RLock()
-        self.counts: Counter[str] = Counter()  # points, spans, events, and what was dropped for which reason
+        self.counts: Counter[str] = Counter()  # points, and what was dropped for which reason
         self.series: dict[SeriesKey, Series] = {}
         self.evictions = 0  # when this changes, caches must drop the series that are no longer in `series`
         self.spans = Spans()
         self.events: deque[Event] = deque(maxlen=EVENTS_LIMIT)
         self.listeners: list[Callable[[Event], None]] = []
-        self.span_listeners: list[Callable[[Span], None]] = []
-        self.phase_listeners: list[Callable[[Sequence[Phase]], None]] = []
+        self.unsent_spans: deque[Span] = deque(maxlen=UNSENT_SPANS_LIMIT)  # for the live feed, which removes them
+        self.unsent_phases: deque[Phase] = deque(maxlen=UNSENT_PHASES_LIMIT)  # likewise
         self._created_s = clock()
         self._series_limit = series_limit
         self._by_name: dict[str, list[Series]] = {}
@@ -294,8 +300,7 @@ class Store:
             phases = self._without_known(phases)
             self.restore_phases(phases)
             self._unsaved_phases.extend(phases)
-        for listener in self.phase_listeners:
-            listener(phases)
+            self.unsent_phases.extend(phases)
 
     def _without_known(self, phases: Sequence[Phase]) -> Sequence[Phase]:
         """Return the `phases` that are not stored yet. Agents send recent slow steps again to a restarted dashboard."""
@@ -317,15 +322,12 @@ class Store:
         with self.lock:
             self.spans.append(span)
             self._unsaved_spans.append(span)
-            self.counts["spans"] += 1
-        for listener in self.span_listeners:
-            listener(span)
+            self.unsent_spans.append(span)
 
     def add_event(self, event: Event) -> None:
         with self.lock:
             self.events.append(event)
             self._unsaved_events.append(event)
-            self.counts["events"] += 1
         for listener in self.listeners:
             listener(event)
 
@@ -345,6 +347,14 @@ class Store:
                         Series(Metric(name, description="Logged by the script"), "", (), series.ring, is_alias=True)
                     ]
         return ()
+
+    def all_spans(self) -> list[Span]:
+        with self.lock:
+            return [*self.spans]
+
+    def all_events(self) -> list[Event]:
+        with self.lock:
+            return [*self.events]
 
     def logged_series(self) -> list[Series]:
         """Return a series for each logged value under its own name, unless a metric has that name."""
@@ -456,19 +466,14 @@ class Store:
         The step timings are sorted by start time. A timing that arrived late may have started before the last call.
         """
         with self.lock:
-            phases = sorted(self._unsaved_phases, key=lambda phase: phase.start_s)
-            taken = phases, list(self._unsaved_spans), list(self._unsaved_events)
-            self._unsaved_phases.clear()
-            self._unsaved_spans = Spans()
-            self._unsaved_events.clear()
-            return taken
+            spans, self._unsaved_spans = self._unsaved_spans, Spans()
+            phases = sorted(taken(self._unsaved_phases), key=lambda phase: phase.start_s)
+            return phases, [*spans], taken(self._unsaved_events)
 
     def take_logged(self) -> list[Logged]:
         """Return the per-step logged values added since the last call, and clear the buffer."""
         with self.lock:
-            taken = list(self._unsaved_logged)
-            self._unsaved_logged.clear()
-            return taken
+            return taken(self._unsaved_logged)
 
     def restore(self, metric: Metric, part: Part, labels: Labels, tier: Tier, rows: Floats) -> None:
         with self.lock:
@@ -487,7 +492,6 @@ class Store:
             if rows:
                 self._phases.insert(np.array(sorted(rows)).T)  # the batches of several workers overlap
                 self._phases.keep_newest(PHASES_LIMIT)
-                self.counts["phases"] += len(rows)
 
     def prepend(self, earlier: Store) -> None:
         """Copy into this store the telemetry in `earlier`, which the job recorded before it was resumed.
@@ -511,6 +515,11 @@ class Store:
             self._phases.keep_newest(PHASES_LIMIT)
             self.spans = Spans([*earlier.spans, *self.spans])
             self.events = deque([*earlier.events, *self.events], EVENTS_LIMIT)
+
+
+def taken[T](queue: deque[T]) -> list[T]:
+    """Remove and return the items of `queue`. No item is lost if another thread appends meanwhile."""
+    return [queue.popleft() for _ in range(len(queue))]
 
 
 def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool) -> Iterable[Chunk]:

@@ -1,6 +1,7 @@
-"""Helpers that wait for the first of several asyncio tasks, or cancel all of them."""
+"""Helpers that wait for the first of several asyncio tasks, cancel all of them, or end a child process."""
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Collection
 from typing import Any
 
@@ -20,3 +21,11 @@ async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def end_process(process: asyncio.subprocess.Process) -> None:
+    """Kill `process` unless it has exited, and wait for it."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    await process.wait()

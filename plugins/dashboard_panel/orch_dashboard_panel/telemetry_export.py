@@ -9,7 +9,6 @@ from typing import Any
 
 import orjson
 
-from orch_dashboard_panel.metric_names import Kind
 from orch_dashboard_panel.store import Logged, Series, Store
 from orch_jobs.export import csv_lines
 
@@ -51,9 +50,8 @@ def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float
         yield (b"," if number else b"") + orjson.dumps({**describe(series), "points": points})
     yield b"]"
     if whole:
-        with store.lock:
-            events = [event for event in store.events if start_s <= event.at_s <= end_s]
-            spans = [span for span in store.spans if start_s <= span.start_s <= end_s]
+        events = [event for event in store.all_events() if start_s <= event.at_s <= end_s]
+        spans = [span for span in store.all_spans() if start_s <= span.start_s <= end_s]
         yield b',"events":' + orjson.dumps([{"time_iso": iso(event.at_s), **asdict(event)} for event in events])
         yield b',"spans":' + orjson.dumps([{"time_iso": iso(span.start_s), **asdict(span)} for span in spans])
     yield b"}"
@@ -119,7 +117,7 @@ def exposition(store: Store, now_s: float) -> str:
 def _family(name: str, members: list[Series]) -> str:
     metric = members[0].metric
     lines = [f"# HELP {name} {_escaped(metric.description, quote=False)}"] if metric.description else []
-    lines.append(f"# TYPE {name} {'gauge' if metric.kind is Kind.GAUGE else metric.kind.value}")
+    lines.append(f"# TYPE {name} {metric.kind}")
     for series in sorted(members, key=_order):
         labels = ",".join(f'{key}="{_escaped(value)}"' for key, value in series.labels)
         lines.append(f"{series.prometheus}{{{labels}}} {number_text(series.ring.newest)}")

@@ -76,20 +76,20 @@ def _summaries(
 
 def _incident(trace: str, spans: list[Span], recovered: list[Event], losses: list[Event]) -> dict[str, Any]:
     reports = [span for span in spans if span.name == RECOVERY]
-    recovery = max(reports, key=lambda span: (not span.parent, span.end_s - span.start_s))
+    recovery = max(reports, key=lambda span: (not span.parent, span.duration_s))
     view = recovery.attributes.get("orch.view")
     end_s = recovery.end_s
     events = [e for e in recovered if e.attributes.get("orch.view") == view and abs(e.at_s - end_s) < REPORTED_S]
     if event := min(events, key=lambda event: abs(event.at_s - end_s), default=None):  # each run numbers its views anew
         took_s = float(event.attributes["orch.took_s"])
-        recovery = min(reports, key=lambda span: abs(span.end_s - span.start_s - took_s))
+        recovery = min(reports, key=lambda span: abs(span.duration_s - took_s))
     own = [s for s in spans if s.name in PARTS and (s.parent == recovery.id or s.resource == recovery.resource)]
     parts = {name: _longest_interval(own or spans, name) for name in PARTS}
     return {
         "trace": trace,
         "start_s": recovery.start_s,
         "end_s": recovery.end_s,
-        "duration_s": recovery.end_s - recovery.start_s,
+        "duration_s": recovery.duration_s,
         "lost": lost_workers(spans, losses),
         "reason": next((str(s.attributes.get("orch.reason", "")) for s in spans if s.name == VIEW), ""),
         "told_by": recovery.resource.get("orch.worker", ""),
@@ -103,8 +103,8 @@ def _longest_interval(spans: Iterable[Span], name: str) -> dict[str, float] | No
     named = [span for span in spans if span.name == name]
     if not named:
         return None
-    longest = max(named, key=lambda span: span.end_s - span.start_s)
-    return {"start_s": longest.start_s, "end_s": longest.end_s, "duration_s": longest.end_s - longest.start_s}
+    longest = max(named, key=lambda span: span.duration_s)
+    return {"start_s": longest.start_s, "end_s": longest.end_s, "duration_s": longest.duration_s}
 
 
 def _checkpoint(trace: str, spans: list[Span]) -> dict[str, Any]:
@@ -127,4 +127,4 @@ def _checkpoint(trace: str, spans: list[Span]) -> dict[str, Any]:
 
 
 def _longest(spans: Iterable[Span], name: str) -> float | None:
-    return max((span.end_s - span.start_s for span in spans if span.name == name), default=None)
+    return max((span.duration_s for span in spans if span.name == name), default=None)

@@ -100,8 +100,7 @@ def recent_steps(store: Store, since_s: float, now_s: float, *, is_large: bool) 
     took_s = np.nanmax((end_s - start_s)[is_offered], axis=1)
     offered = zip(map(int, numbers[is_offered]), began_s, took_s, strict=True)
     steps = {number: TracedStep(number, at_s, duration_s) for number, at_s, duration_s in offered}
-    with store.lock:
-        recoveries = _recoveries_by_step(store.spans)
+    recoveries = _recoveries_by_step(store.all_spans())
     for number, reports in recoveries.items():
         if reports[0].end_s >= max(since_s, columns[0].min()):
             steps[number] = _timing(number, step_spans(store, number), recoveries)
@@ -130,7 +129,7 @@ def _timing(step: int, spans: Sequence[Span], recoveries: Mapping[int, Sequence[
     survivors = {process_of(span) for span in reports}
     completed = [span for span in spans if not reports or process_of(span) in survivors]
     timed = completed or reports
-    duration_s = max(span.end_s - span.start_s for span in timed)
+    duration_s = max(span.duration_s for span in timed)
     return TracedStep(step, min(span.start_s for span in timed), duration_s, lacks_spans=not completed)
 
 
@@ -224,7 +223,7 @@ def _contains(outer: Span, inner: Span) -> bool:
 def _nested(spans: dict[str, Span]) -> Iterator[Node]:
     """Yield the spans of one process, given by id, in depth-first order."""
     steps = {s.attributes["orch.step"]: s for s in spans.values() if not s.trace and s.name == "step"}
-    timed = sorted((span for span in spans.values() if not span.trace), key=lambda span: span.end_s - span.start_s)
+    timed = sorted((span for span in spans.values() if not span.trace), key=lambda span: span.duration_s)
 
     def parent_of(span: Span) -> Span | None:
         if not span.trace:

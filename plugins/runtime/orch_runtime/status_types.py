@@ -37,6 +37,8 @@ class WorkerRow(TypedDict):
     owned_bytes: NotRequired[int]
     blocks: NotRequired[BlocksJson | None]
     other_pids: NotRequired[list[int]]
+    reached: NotRequired[list[str]]  # the peers that have answered its connection probes
+    unreachable: NotRequired[list[str]]
     profile: NotRequired[dict[str, float] | None]  # a `StepProfile`
     phases_ms: NotRequired[dict[str, float]]
 

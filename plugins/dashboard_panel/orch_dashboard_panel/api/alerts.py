@@ -18,7 +18,7 @@ def router(board: DashboardState) -> APIRouter:
 
     @api.get("/alerts", summary="Pending and firing alerts, the gravest first")
     async def active() -> Json:
-        return Json({"alerts": [board.describe(alert) for alert in alerts.active], "rules_error": board.rulebook.error})
+        return Json({"alerts": board.describe_alerts(), "rules_error": board.rulebook.error})
 
     @api.get("/alerts/history", summary="Alerts that fired or were resolved, newest first")
     async def history(limit: Limit = 200) -> Json:

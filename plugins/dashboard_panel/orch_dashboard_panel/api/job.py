@@ -55,13 +55,9 @@ def describe_views(board: DashboardState) -> list[dict[str, Any]]:
     job's summary and its status are merged in to fill such gaps.
     """
     since_s = board.job.resumed_s
-    with board.store.lock:
-        spans = [span for span in board.store.spans if span.name == "view" and span.end_s >= since_s]
-        events = [
-            e
-            for e in board.store.events
-            if e.name == EventKind.VIEW.log_name and "orch.view" in e.attributes and e.at_s >= since_s
-        ]
+    spans = [span for span in board.store.all_spans() if span.name == "view" and span.end_s >= since_s]
+    recent = (event for event in board.store.all_events() if event.at_s >= since_s)
+    events = [event for event in recent if event.name == EventKind.VIEW.log_name and "orch.view" in event.attributes]
     # An event's text stands in for the reason unless another source has it.
     found: dict[int, dict[str, Any]] = {int(e.attributes["orch.view"]): {"reason": e.text} for e in events}
     reported = [*map(_view_of_span, spans), *map(_view_of_event, events)]

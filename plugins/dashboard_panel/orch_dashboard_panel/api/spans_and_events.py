@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import asdict, replace
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from fastapi import APIRouter, HTTPException, Path, Query
@@ -43,14 +43,12 @@ def router(board: DashboardState) -> APIRouter:
     ) -> Json:
         start_s = seconds_or(start, 0.0)
         end_s = seconds_or(end, LATEST_S)
-        with board.store.lock:
-            spans = [s for s in board.store.spans if name in (None, s.name) and start_s <= s.start_s <= end_s]
+        spans = [s for s in board.store.all_spans() if name in (None, s.name) and start_s <= s.start_s <= end_s]
         return Json({"spans": spans[::-1][:limit], "total": len(spans)})
 
     @api.get("/traces/{trace}", summary="One trace", responses=MISSING)
     async def trace(trace: Annotated[str, Path(pattern="^[0-9a-f]{32}$")]) -> Json:
-        with board.store.lock:
-            spans = [span for span in board.store.spans if span.trace == trace]
+        spans = [span for span in board.store.all_spans() if span.trace == trace]
         if not spans:
             raise HTTPException(404, f"there is no trace {trace}")
         return Json({"trace": trace, "spans": sorted(spans, key=lambda span: span.start_s)})
@@ -64,21 +62,16 @@ def router(board: DashboardState) -> APIRouter:
 
     @api.get("/history", summary="Counts, times, runs, incidents and checkpoints of all runs, as in orch status")
     async def history() -> Json:
-        with board.store.lock:
-            spans = [*board.store.spans]
-        return Json(with_span_details(board.job.status.get("history") or {}, spans, board.events()))
+        return Json(describe_history(board))
 
     @api.get("/incidents", summary="Recoveries with the time of each part, newest first")
     async def recoveries(limit: Limit = 100) -> Json:
-        events = board.events()
-        with board.store.lock:
-            found = incidents(board.store.spans, events)
+        found = incidents(board.store.all_spans(), board.events())
         return Json({"incidents": found[:limit], "total": len(found)})
 
     @api.get("/checkpoints", summary="Checkpoints with their duration and result, newest first")
     async def saved(limit: Limit = 100) -> Json:
-        with board.store.lock:
-            found = checkpoints(board.store.spans)
+        found = checkpoints(board.store.all_spans())
         return Json({"checkpoints": found[:limit], "total": len(found)})
 
     @api.get("/events", summary="What has happened, newest first")
@@ -96,6 +89,10 @@ def router(board: DashboardState) -> APIRouter:
         return Json({"events": rows, "total": len(found)})
 
     return api
+
+
+def describe_history(board: DashboardState) -> dict[str, Any]:
+    return with_span_details(board.job.status.get("history") or {}, board.store.all_spans(), board.events())
 
 
 async def stored_trace(board: DashboardState, key: str) -> traces.Trace | None:

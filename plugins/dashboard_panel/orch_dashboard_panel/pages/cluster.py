@@ -74,7 +74,7 @@ class Workers(Card):
     def _table(self, job: JobView) -> CaptionedHtml:
         members = sorted((one["id"] for one in processes.shown_workers(job) if one["state"] == "member"), key=natural)
         self._buttons.visible = bool(processes.shown_workers(job))
-        set_options(self._worker, members, default=-1)  # not the main worker, which cannot simply be removed
+        set_options(self._worker, [*members], default=-1)  # not the main worker, which cannot simply be removed
         for button, questions in self._questions.items():
             set_questions(button, questions(job))
         for control in self._drains:

@@ -29,7 +29,7 @@ from orch_dashboard_panel.pages.content.markup import (
     tag,
 )
 from orch_dashboard_panel.pages.content.units import DASH, count, format_duration, natural, percent, size
-from orch_dashboard_panel.status_types import WorkerRow
+from orch_runtime.api.status import WorkerRow
 
 HUES: Final = {"member": "ok", "leader": "leader", "follower": "text", "gone": "bad", "silent": "warn"}
 HUES.update(starting="info", ready="info", leaving="warn", unreachable="bad")

@@ -95,8 +95,8 @@ def delay(trace: Trace) -> tuple[str, str]:
     spans = [(name, one.span) for name, nodes in trace.processes.items() for one in nodes if not one.is_own]
     if not (found := [(name, span) for name, span in spans if span.name in parts]):
         return "", ""
-    name, span = max(found, key=lambda pair: _seconds(pair[1]))
-    took = format_duration(_seconds(span))
+    name, span = max(found, key=lambda pair: pair[1].duration_s)
+    took = format_duration(span.duration_s)
     if trace.kind == "checkpoint":
         return name, f"The longest part was {span.name} on {name}, with {took}."
     # The survivors report the parts of a recovery, so the process of the longest part is not its cause.
@@ -113,7 +113,7 @@ def _step_delay(trace: Trace) -> tuple[str, str]:
         for name, nodes in trace.processes.items()
         if not name.startswith("s")  # parameter servers always wait
     }
-    waits_s = {name: sum(_seconds(s) for s in spans if s.name == "wait") for name, spans in phases.items() if spans}
+    waits_s = {name: sum(s.duration_s for s in spans if s.name == "wait") for name, spans in phases.items() if spans}
     took_s = trace.timing.duration_s if trace.timing else trace.end_s - trace.start_s
     took = f"It took {format_duration(took_s)}."
     if trace.timing and trace.timing.lacks_spans:
@@ -194,7 +194,7 @@ class _Chart:
         label = el(
             "span.name",
             el("span.failed" if span.error else "span", name, title=name),
-            el("span.dim.number", format_duration(_seconds(span))),
+            el("span.dim.number", format_duration(span.duration_s)),
             style=f"--depth:{min(node.depth, DEPTH_LIMIT) + 1}",
         )
         route = replace(self._address, chosen="" if is_chosen else span.id).route
@@ -203,9 +203,9 @@ class _Chart:
 
     def _details(self, span: Span) -> Html:
         facts = [("name", span.name), ("begins at", f"{self._ms(span.start_s):z,.3f} ms")]
-        facts += [("duration", format_duration(_seconds(span))), ("error", span.error)]
+        facts += [("duration", format_duration(span.duration_s)), ("error", span.error)]
         facts += [("host", span.resource.get("host.name", "")), *((k, str(v)) for k, v in span.attributes.items())]
-        margin_ms = max(SHORTEST_MS, 50 * _seconds(span))
+        margin_ms = max(SHORTEST_MS, 50 * span.duration_s)
         zoomed = replace(self._address, zoom_ms=(self._ms(span.start_s) - margin_ms, self._ms(span.end_s) + margin_ms))
         listing = el("dl", *(join(el("dt", key), el("dd", value)) for key, value in facts if value))
         return el("div.details", listing, link("a.button", zoomed.route, "Zoom to this span"))
@@ -217,7 +217,7 @@ class _Chart:
             for at_s in (span.start_s, span.end_s)
         )
         style = f"--c:{_legend_entry(self._trace, node)[1]};left:{left:.2f}%;width:{right - left:.2f}%"
-        return el("i", style=style, title=f"{span.name}: {format_duration(_seconds(span))}")
+        return el("i", style=style, title=f"{span.name}: {format_duration(span.duration_s)}")
 
     def _is_visible(self, span: Span) -> bool:
         return self._ms(span.end_s) >= self.from_ms and self._ms(span.start_s) <= self.to_ms
@@ -227,12 +227,8 @@ class _Chart:
 
 
 def _longest(nodes: Sequence[Node], limit: int) -> list[Node]:
-    kept = {node.span.id for node in sorted(nodes, key=lambda node: -_seconds(node.span))[:limit]}
+    kept = {node.span.id for node in sorted(nodes, key=lambda node: -node.span.duration_s)[:limit]}
     return [node for node in nodes if node.span.id in kept]
-
-
-def _seconds(span: Span) -> float:
-    return span.end_s - span.start_s
 
 
 def _legend_entry(trace: Trace, node: Node) -> tuple[str, str]:
