@@ -8,11 +8,10 @@ import numpy as np
 from orch_dashboard_panel.metric_spelling_hints import unknown_names
 from orch_dashboard_panel.page_rules import quote_logged_names
 from orch_dashboard_panel.promql import Expression, Row, evaluate, parse
-from orch_dashboard_panel.promql.syntax import Binary
+from orch_dashboard_panel.promql.syntax import COMPARISONS, Binary
 from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Store
 
-COMPARISONS = frozenset({">", ">=", "<", "<=", "==", "!="})
 LINES_LIMIT = 12
 
 Points = tuple[str, Floats, Floats]  # a label, times and values

@@ -5,9 +5,10 @@ where a value is present. NaN cannot mark missing values, because a metric such 
 """
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final, assert_never
 
 import numpy as np
@@ -62,7 +63,7 @@ class Matrix:
 
     kind: Kind
     times: Floats
-    rows: Sequence[Row] = field(default_factory=tuple)
+    rows: Sequence[Row]
 
 
 type Result = Floats | list[Row]  # a scalar's values, or a vector
@@ -269,8 +270,8 @@ class _Evaluation:
     def histogram_quantile(self, call: Call, q: Floats, rows: Sequence[Row]) -> list[Row]:
         histograms: dict[tuple[str, Labels], list[tuple[float, Row]]] = {}
         for row in rows:
-            bound = _bound_of(row)
-            if bound is not None:
+            with suppress(KeyError, ValueError):  # the series is no bucket
+                bound = float(dict(row.labels)[LE])
                 histograms.setdefault((row.name, without(row.labels, (LE,))), []).append((bound, row))
         found = []
         for (_, labels), buckets in histograms.items():
@@ -369,24 +370,27 @@ def _merge_duplicates(expression: Expression, rows: list[Row]) -> list[Row]:
 
     Raises QueryError if two of them have a value at the same time.
     """
-    found: dict[tuple[str, Labels], Row] = {}
+
+    def error_for(key: tuple[str, Labels]) -> QueryError:
+        advice = "select one metric, or keep a label that distinguishes them"
+        message = f"several series of the result have the labels {_label_text(key[1])}: {advice}"
+        return QueryError(message, expression.position)
+
+    return list(_merged(rows, lambda row: (row.name, row.labels), error_for).values())
+
+
+def _merged[K](rows: Iterable[Row], key_of: Callable[[Row], K], error_for: Callable[[K], QueryError]) -> dict[K, Row]:
+    """Merge the series with equal keys. Raises `error_for(key)` if two of them have a value at the same time."""
+    found: dict[K, Row] = {}
     for row in rows:
-        known = found.setdefault((row.name, row.labels), row)
-        if known is row:
+        key = key_of(row)
+        if (known := found.setdefault(key, row)) is row:
             continue
         if (known.present & row.present).any():
-            raise QueryError(
-                f"several series of the result have the labels {_label_text(row.labels)}:"
-                " select one metric, or keep a label that distinguishes them",
-                expression.position,
-            )
-        found[row.name, row.labels] = _merged(known, row)
-    return list(found.values())
-
-
-def _merged(first: Row, second: Row) -> Row:
-    values = np.where(first.present, first.values, second.values)
-    return Row(first.labels, values, first.present | second.present, first.name)
+            raise error_for(key)
+        values = np.where(known.present, known.values, row.values)
+        found[key] = Row(known.labels, values, known.present | row.present, known.name)
+    return found
 
 
 def _label_text(labels: Labels) -> str:
@@ -395,13 +399,6 @@ def _label_text(labels: Labels) -> str:
 
 def _with_labels_of(row: Row, others: Sequence[Row]) -> list[Row]:
     return [Row(other.labels, row.values, row.present, row.name) for other in others]
-
-
-def _bound_of(row: Row) -> float | None:
-    try:
-        return float(dict(row.labels)[LE])
-    except KeyError, ValueError:
-        return None
 
 
 def _keep_labels(labels: Labels, keys: Iterable[str]) -> Labels:
@@ -491,29 +488,19 @@ def _key(labels: Labels, matching: Matching) -> Labels:
 
 def _set_operation(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
     if node.operator == "or":
-        presence = _presence(left, node.matching)
-        rest = [
-            Row(r.labels, r.values, r.present & ~presence.get(_key(r.labels, node.matching), _NEVER), r.name)
-            for r in right
-        ]
-        return [*left, *rest]
-    presence = _presence(right, node.matching)
-    negated = node.operator == "unless"
-    return [
-        Row(r.labels, r.values, r.present & (presence.get(_key(r.labels, node.matching), _NEVER) != negated), r.name)
-        for r in left
-    ]
+        return [*left, *_filtered(right, left, node.matching, has_partner=False)]
+    return [*_filtered(left, right, node.matching, has_partner=node.operator == "and")]
 
 
-_NEVER: Final = np.zeros(1, bool)
-
-
-def _presence(rows: Iterable[Row], matching: Matching) -> dict[Labels, Flags]:
-    found: dict[Labels, Flags] = {}
+def _filtered(rows: Iterable[Row], others: Iterable[Row], matching: Matching, *, has_partner: bool) -> Iterator[Row]:
+    """Yield `rows`, present only at the times at which they have (or lack) a matching series in `others`."""
+    presence = defaultdict[Labels, Flags](lambda: np.zeros(1, bool))
+    for other in others:
+        key = _key(other.labels, matching)
+        presence[key] = presence[key] | other.present
     for row in rows:
-        key = _key(row.labels, matching)
-        found[key] = found[key] | row.present if key in found else row.present
-    return found
+        is_kept = presence[_key(row.labels, matching)] == has_partner
+        yield Row(row.labels, row.values, row.present & is_kept, row.name)
 
 
 def _match_vectors(node: Binary, left: list[Row], right: list[Row]) -> list[Row]:
@@ -548,18 +535,10 @@ def _merge_by_key(node: Binary, rows: Iterable[Row]) -> dict[Labels, Row]:
     Series that agree on these labels, such as those of a worker before and after a restart, are merged. Raises
     QueryError if two of them have a value at the same time, because the pairing would be ambiguous.
     """
-    found: dict[Labels, Row] = {}
-    for row in rows:
-        key = _key(row.labels, node.matching)
-        known = found.get(key)
-        if known is None:
-            found[key] = row
-            continue
-        if (known.present & row.present).any():
-            raise QueryError(
-                f"several series match {_label_text(key)} on one side of {node.operator}:"
-                " add on(...) or ignoring(...), with group_left or group_right",
-                node.position,
-            )
-        found[key] = _merged(known, row)
-    return found
+
+    def error_for(key: Labels) -> QueryError:
+        advice = "add on(...) or ignoring(...), with group_left or group_right"
+        message = f"several series match {_label_text(key)} on one side of {node.operator}: {advice}"
+        return QueryError(message, node.position)
+
+    return _merged(rows, lambda row: _key(row.labels, node.matching), error_for)

@@ -85,23 +85,21 @@ def _rate(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
 
 def _without_resets(values: Floats) -> Floats:
     """Return counter values corrected for resets: a decrease means that the counter restarted at zero."""
-    if len(values) < 2:
-        return values
     reset_amounts = np.where(values[1:] < values[:-1], values[:-1], 0.0)
     offsets: Floats = np.concatenate(([0.0], np.cumsum(reset_amounts)))
     return values + offsets
 
 
-def _instant(windows: Windows, *, counter: bool, per_second: bool) -> Floats:
+def _instant(windows: Windows, *, is_rate: bool) -> Floats:
     ok = windows.counts >= 2
     last = np.where(ok, windows.end - 1, 1)
     if len(windows.values) < 2:
         return np.full(len(windows.grid), np.nan)
     now = windows.values[last]
     before = windows.values[last - 1]
-    rise = np.where(now < before, now, now - before) if counter else now - before
+    rise = np.where(now < before, now, now - before) if is_rate else now - before
     seconds = windows.times[last] - windows.times[last - 1]
-    return np.where(ok, rise / seconds if per_second else rise, np.nan)
+    return np.where(ok, rise / seconds if is_rate else rise, np.nan)
 
 
 def _fit(windows: Windows) -> tuple[Floats, Floats]:
@@ -156,8 +154,8 @@ RANGES: Final[Mapping[str, RangeFunction]] = {
     "rate": lambda w, _: _rate(w, counter=True, per_second=True),
     "increase": lambda w, _: _rate(w, counter=True, per_second=False),
     "delta": lambda w, _: _rate(w, counter=False, per_second=False),
-    "irate": lambda w, _: _instant(w, counter=True, per_second=True),
-    "idelta": lambda w, _: _instant(w, counter=False, per_second=False),
+    "irate": lambda w, _: _instant(w, is_rate=True),
+    "idelta": lambda w, _: _instant(w, is_rate=False),
     "deriv": lambda w, _: _fit(w)[0],
     "predict_linear": _predict,
     "changes": lambda w, _: w.each(_changes),

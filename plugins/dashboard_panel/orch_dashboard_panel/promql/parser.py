@@ -77,7 +77,8 @@ def tokens(query: str) -> list[Token]:
     while position < len(query):
         match = _TOKENS.match(query, position)
         if match is None:
-            raise QueryError(_unknown(query, position), position)
+            sign = query[position]
+            raise QueryError("this text has no end" if sign in "\"'`" else f"{sign!r} is not valid here", position)
         kind = str(match.lastgroup)
         if kind != "space":
             text = _unquote(match[0], position) if kind == "text" else match[0]
@@ -99,12 +100,6 @@ def _unquote(quoted: str, position: int) -> str:
         return str(ast.literal_eval(quoted))
     except (SyntaxError, ValueError) as error:
         raise QueryError(f"the text {quoted} has an invalid escape sequence", position) from error
-
-
-def _unknown(query: str, position: int) -> str:
-    if query[position] in "\"'`":
-        return "this text has no end"
-    return f"{query[position]!r} is not valid here"
 
 
 class _Parser:
@@ -174,8 +169,7 @@ class _Parser:
             return Number(self._take().position, _number(token.text))
         if token.kind == "text":
             return Text(self._take().position, token.text)
-        if self._is("("):
-            self._take()
+        if self._skip("("):
             inner = self._expression()
             self._expect(")")
             return inner
@@ -236,9 +230,7 @@ class _Parser:
 
     def _offset(self, expression: Expression) -> Selector:
         word = self._take()
-        sign = -1.0 if self._is("-") else 1.0
-        if sign < 0:
-            self._take()
+        sign = -1.0 if self._skip("-") else 1.0
         length = self._expect_kind("a length of time such as 5m", "duration")
         if not isinstance(expression, Selector):
             raise QueryError("offset must follow a selector directly", word.position)
@@ -313,9 +305,8 @@ class _Parser:
         items = []
         while not self._is(closing):
             items.append(parse_item())
-            if not self._is(","):
+            if not self._skip(","):
                 break
-            self._take()
         self._expect(closing)
         return items
 
@@ -347,10 +338,15 @@ class _Parser:
     def _is_word(self, *words: str) -> bool:
         return self._peek().kind == "name" and self._peek().text in words
 
+    def _skip(self, operator: str) -> bool:
+        """Take the next token if it is `operator`, and return whether it was."""
+        if is_next := self._is(operator):
+            self._take()
+        return is_next
+
     def _expect(self, operator: str) -> None:
-        token = self._take()
-        if token.kind != "operator" or token.text != operator:
-            raise QueryError(f"expected {operator!r}, not {token.text!r}", token.position)
+        if not self._skip(operator):
+            raise QueryError(f"expected {operator!r}, not {self._peek().text!r}", self._peek().position)
 
     def _enter(self) -> None:
         self._depth += 1
