@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
@@ -358,14 +358,12 @@ def _render_templates(pairs: Labels, labels: Mapping[str, str], value: float) ->
     return found
 
 
-KINDS: Final = {AlertRule: "alert", RecordingRule: "record"}
-
-
 def describe_rule(rule: Rule) -> dict[str, Any]:
-    common = {"kind": KINDS[type(rule)], "name": rule.name, "query": rule.query, "labels": dict(rule.labels)}
+    common = {"name": rule.name, "query": rule.query, "labels": dict(rule.labels)}
     if isinstance(rule, RecordingRule):
-        return common
+        return {"kind": "record", **common}
     return {
+        "kind": "alert",
         **common,
         "for_s": rule.for_s,
         "keep_firing_for_s": rule.keep_firing_for_s,

@@ -193,9 +193,8 @@ class OtlpIngester:
         points = [point for point in data.data_points if self._accepts_point(point, latest_s)]
         if shape == "histogram":
             for point in points:
-                self._store_histogram(
-                    _Point(resource, metric, Kind.HISTOGRAM, point, delta), _explicit_buckets(point), delta=delta
-                )
+                source = _Point(resource, metric, Kind.HISTOGRAM, point, delta)
+                self._store_histogram(source, _explicit_buckets(point), delta=delta)
         elif shape == "exponential_histogram":
             for point in points:
                 self._store_exponential(_Point(resource, metric, Kind.HISTOGRAM, point, delta))
@@ -205,9 +204,8 @@ class OtlpIngester:
 
     def _forget_evicted(self) -> None:
         if self._evictions != self._store.evictions:
-            evictions = self._store.evictions
+            self._evictions = self._store.evictions
             kept = {*self._store.series.values()}
-            self._evictions = evictions
             for resource in list(self._resources.values()):
                 resource.series = {key: series for key, series in resource.series.items() if series in kept}
             self._resources = {key: resource for key, resource in list(self._resources.items()) if resource.series}
@@ -262,13 +260,11 @@ class OtlpIngester:
         if widest and max(widest) - min(widest) >= BUCKETS_LIMIT:
             self._store.counts["dropped.buckets"] += 1
             return
-        for index, below in _new_buckets(histogram.counts.keys(), counts.keys()):
-            self._backfill(
-                source,
-                bucket_bound(index),
-                histogram,
-                histogram.low if below else histogram.low + histogram.counts.total(),
-            )
+        for index, is_below in _new_buckets(histogram.counts.keys(), counts.keys()):
+            # A new bucket gets its count at the previous export, so that `rate` sees its first increase.
+            series = self._series(source, "bucket", bucket_bound(index), zero=False)
+            if series is not None and histogram.at_s > 0:
+                self._store.add(series, histogram.at_s, histogram.low + (0 if is_below else histogram.counts.total()))
         histogram.at_s = source.at_s
         histogram.low = low
         histogram.counts = counts
@@ -279,16 +275,6 @@ class OtlpIngester:
             buckets[bucket_bound(index)] = running
         buckets[INFINITE] = low + counts.total()
         self._store_histogram(source, buckets, delta=False)
-
-    def _backfill(self, source: _Point, bound: str, histogram: _ExponentialCounts, value: float) -> None:
-        """Give a new histogram bucket a sample at the previous export's time, so that `rate` sees its first increase.
-
-        `source` is the received histogram sample, and `histogram` is the state at the previous export. `bound` is the
-        bucket's upper bound, and `value` is the count that the bucket would have had at that export.
-        """
-        series = self._series(source, "bucket", bound, zero=False)
-        if series is not None and histogram.at_s > 0:
-            self._store.add(series, histogram.at_s, value)
 
     def _series(self, source: _Point, part: str, bound: str, *, zero: bool = True) -> Series | None:
         """Find or create the series for the metric sample `source`, and cache it. Return None if the store is full.

@@ -61,21 +61,16 @@ class OtlpPorts:
         """
         port = int(previous_url.rpartition(":")[2]) if previous_url else 0
         if port_range.confines(within, host) and port not in port_range.parse(within):
-            return await self._open_within(host, credentials, within)
+            with links.reserve(joined(host, 0), within=within) as holder:  # gRPC cannot choose a port of a range
+                return await self._serve(joined(host, holder.getsockname()[1]), credentials, reserved=True)
         try:
-            address = joined(host, port)
-            server, bound_port = await serve_grpc(self._intake, address, credentials, host=self._job.host)
+            return await self._serve(joined(host, port), credentials)
         except ConfigurationError:
             if not port:
                 raise
             return await self._open(host, "", credentials, within)
-        self._opened.append(server)
-        return bound_port
 
-    async def _open_within(self, host: str, credentials: Tokens | str, within: str) -> int:
-        """Start a telemetry receiver on a free port of the range `within`, which gRPC cannot choose by itself."""
-        with links.reserve(joined(host, 0), within=within) as reserved:
-            address = joined(host, reserved.getsockname()[1])
-            server, port = await serve_grpc(self._intake, address, credentials, host=self._job.host, reserved=True)
+    async def _serve(self, address: str, credentials: Tokens | str, *, reserved: bool = False) -> int:
+        server, port = await serve_grpc(self._intake, address, credentials, host=self._job.host, reserved=reserved)
         self._opened.append(server)
         return port

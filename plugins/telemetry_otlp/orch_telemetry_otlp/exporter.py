@@ -19,6 +19,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -81,24 +82,21 @@ class OtlpExporter(Exporter):
 
     def start(self) -> None:
         settings = self._settings
-        resource = resource_of(self._process)
+        resource_for = partial(resource_of, self._process)
         errors = ExportErrorHandler()
         errors.attach()
-        connected = sdk_exporters.connect(settings, self._resource_for)
+        connected = sdk_exporters.connect(settings, resource_for)
         to = connected.metrics
         worker_metrics = WorkerMetrics(
-            self._resource_for, None if to is None else lambda: _reader(to), settings.brief_metrics_s
+            resource_for, None if to is None else lambda: _reader(to), settings.brief_metrics_s
         )
         loop = ExportLoop(settings, connected, worker_metrics, errors, warns=self._process.role == "agent")
-        loop.install(resource, self._process.role)
+        loop.install(resource_for(), self._process.role)
         sdk_exporters.isolate_random()
         telemetry.listen(worker_metrics)
         self._loop = loop
         self._thread = threading.Thread(target=self._run, args=(loop,), name="orch-telemetry", daemon=True)
         self._thread.start()
-
-    def _resource_for(self, sender: Sender | None) -> Resource:
-        return resource_of(self._process, sender)
 
     def close(self, timeout_s: float) -> None:
         thread = self._thread
@@ -398,7 +396,5 @@ def _sampled(spans: Sequence[PastSpan], sampler: Sampler) -> list[PastSpan]:
 
 def _use_normal_priority() -> None:
     """Give the calling thread normal scheduling, because it inherits real-time priority in a control process."""
-    try:
+    with suppress(OSError):
         os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-    except OSError:
-        pass

@@ -8,6 +8,7 @@ import ctypes
 import logging
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 from opentelemetry.metrics import CallbackOptions, Meter, Observation
@@ -73,7 +74,9 @@ class _Gpus:
         def observe(_: CallbackOptions) -> Iterable[Observation]:
             if self._known is None:
                 self._known = self._connect()
-            return [seen for gpu, who in self._known for seen in self._observed(read, gpu, who)]
+            for gpu, attributes in self._known:
+                with suppress(self._library.NVMLError):  # a partitioned (MIG) GPU has no utilization, for example
+                    yield Observation(read(self._library, gpu), attributes)
 
         return observe
 
@@ -89,13 +92,6 @@ class _Gpus:
             ]
         except library.NVMLError as error:
             logger.info("event=no-gpu-metrics why=%r", str(error))
-            return []
-
-    def _observed(self, read: Read, gpu: Any, who: dict[str, str]) -> list[Observation]:
-        """Read one value from a GPU. Return [] if it is unavailable, as utilization is on a partitioned (MIG) GPU."""
-        try:
-            return [Observation(read(self._library, gpu), who)]
-        except self._library.NVMLError:
             return []
 
 

@@ -28,7 +28,9 @@ from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.shared_types import REFUSED, Json, Refusal
 from orch_dashboard_panel.api.websocket_and_health import API
 from orch_dashboard_panel.dashboard_state import DashboardState
+from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.receiver import kind_of, routes
+from orch_dashboard_panel.rules import RuleError
 
 FORM: Final = "application/x-www-form-urlencoded"
 #: These paths also accept their parameters as a posted form.
@@ -74,6 +76,9 @@ def _add_error_handlers(app: FastAPI) -> None:
     @app.exception_handler(BadQuery)
     async def bad_query(_: Request, error: BadQuery) -> Json:
         return _as_prometheus(error)
+
+    app.add_exception_handler(RuleError, lambda _, error: Json({"detail": str(error)}, 400))
+    app.add_exception_handler(JobError, lambda _, error: Json({"detail": str(error)}, 409))
 
 
 def _as_prometheus(error: BadQuery) -> Json:

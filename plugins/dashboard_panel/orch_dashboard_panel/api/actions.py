@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from collections.abc import Callable
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, HTTPException, Path
@@ -11,8 +10,7 @@ from pydantic import Field
 from orch_dashboard_panel import page_rules
 from orch_dashboard_panel.api.shared_types import MISSING, Json, Refusal, Strict
 from orch_dashboard_panel.dashboard_state import DashboardState
-from orch_dashboard_panel.job_client import JobError
-from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read
+from orch_dashboard_panel.rules import SIZE_LIMIT, read
 
 RULE_NAME = r"^[A-Za-z][A-Za-z0-9_ -]{0,99}$"
 
@@ -55,19 +53,16 @@ def router(board: DashboardState) -> APIRouter:
 
     @api.post("/workers/{worker}/drain", summary="Remove a worker (orch drain)", responses={409: {"model": Refusal}})
     async def drain(worker: Annotated[str, Path(pattern=r"^[ws]\d{1,6}(\.\d{1,9})?$")], how: Drain) -> Json:
-        return await _run_command(board, "drain", worker, *(["--replace"] if how.replace else []))
+        return Json({"said": await board.job.run_command("drain", worker, *(["--replace"] if how.replace else []))})
 
     @api.post("/scale", summary="Change the number of workers (orch scale)", responses={409: {"model": Refusal}})
     async def scale(wanted: Scale) -> Json:
-        return await _run_command(board, "scale", str(wanted.workers))
+        return Json({"said": await board.job.run_command("scale", str(wanted.workers))})
 
     @api.post("/silences", status_code=201, summary="Silence the alerts that match")
     async def silence(new: NewSilence) -> Json:
         now_s = board.clock()
-        try:
-            created = board.alerts.silence(new.matchers, now_s, now_s + new.duration_s, new.creator, new.comment)
-        except RuleError as error:
-            raise HTTPException(400, str(error)) from error
+        created = board.alerts.silence(new.matchers, now_s, now_s + new.duration_s, new.creator, new.comment)
         await asyncio.to_thread(board.save_silences)
         return Json(created.to_json(), 201)
 
@@ -96,10 +91,7 @@ def router(board: DashboardState) -> APIRouter:
 
     @api.post("/alerts/rules/check", summary="Check a rule file")
     async def check(rules: RuleText) -> Json:
-        try:
-            found = await asyncio.to_thread(read, rules.text, "the file")
-        except RuleError as error:
-            raise HTTPException(400, str(error)) from error
+        found = await asyncio.to_thread(read, rules.text, "the file")
         return Json({"rules": len(found.rules), "groups": len(found.groups)})
 
     @api.post("/alerts/rules", summary="Add an alert rule to this job, or change one that was added in this way")
@@ -109,30 +101,16 @@ def router(board: DashboardState) -> APIRouter:
             allowed = "up to 100 letters, digits, spaces, - and _"
             raise HTTPException(400, f"give the rule a name that begins with a letter and has {allowed}")
         expr = page_rules.quote_logged_names(rule.expr, board.store)
-        change_rules(
-            lambda: board.rulebook.put(page_rules.entry(name, expr, rule.duration, rule.severity, rule.summary))
-        )
+        board.rulebook.put(page_rules.entry(name, expr, rule.duration, rule.severity, rule.summary))
+        board.reload_rules(board.clock())
         return Json({"said": f"The rule {name} is in force."})
 
     @api.delete("/alerts/rules/{name}", summary="Remove a rule that was added here or on the page", responses=MISSING)
     async def remove_rule(name: Annotated[str, Path(pattern=RULE_NAME)]) -> Json:
         if name not in board.rulebook.added:
             raise HTTPException(404, f"no rule {name} was added here; your other rules are in {board.rulebook.path}")
-        change_rules(lambda: board.rulebook.remove(name))
+        board.rulebook.remove(name)
+        board.reload_rules(board.clock())
         return Json({"said": f"The rule {name} is removed."})
 
-    def change_rules(change: Callable[[], None]) -> None:
-        try:
-            change()
-        except RuleError as error:
-            raise HTTPException(400, str(error)) from error
-        board.reload_rules(board.clock())
-
     return api
-
-
-async def _run_command(board: DashboardState, *words: str) -> Json:
-    try:
-        return Json({"said": await board.job.run_command(*words)})
-    except JobError as error:
-        raise HTTPException(409, str(error)) from error
