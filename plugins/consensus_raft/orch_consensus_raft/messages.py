@@ -5,8 +5,9 @@ a separate message: an entry holds the whole replicated state, so a snapshot is 
 `Append`. The fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `bootstrap`. The
 sixth, `Handover`, transfers the leadership; see `membership`.
 
-The encoding is big-endian and versioned. Decoding checks everything that can be checked without a log and raises
-MalformedMessage, so the state machine only sees self-consistent messages.
+A message is a byte for the version, a byte for its kind, and its fields in MessagePack. The updates in the write-ahead
+log have their own big-endian layout, which must stay readable. Decoding checks everything that can be checked without a
+log and raises MalformedMessage, so the state machine only sees self-consistent messages.
 """
 
 import itertools
@@ -14,13 +15,15 @@ import json
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NewType
+from typing import Annotated, NewType
+
+import msgspec
 
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import CoordinatorId, Term
 
-VERSION = 3
+VERSION = 4
 
 DiskId = NewType("DiskId", str)
 """The random id of a replica's persistent state, which is drawn when its log is created and lost with the log."""
@@ -29,6 +32,7 @@ LEGACY_DISK = DiskId("unnamed")  # the id of every disk whose log was written by
 NO_DISK = DiskId("")  # marks a voter whose lost disk was removed and has not been replaced yet
 
 Disks = Mapping[CoordinatorId, DiskId]
+Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +47,7 @@ class Configuration:
     voters: Disks = field(default_factory=dict)
     learners: frozenset[CoordinatorId] = frozenset()
     addresses: Mapping[CoordinatorId, str] = field(default_factory=dict)
-    group: int = 0  # the group's id, fixed at bootstrap; 0 for a group from a release without group ids
+    group: Unsigned = 0  # the group's id, fixed at bootstrap; 0 for a group from a release without group ids
 
     @property
     def members(self) -> frozenset[CoordinatorId]:
@@ -80,7 +84,7 @@ class Entry:
 class Snapshot:
     """The result of all committed log entries up to `index`: the replicated state and the group's members."""
 
-    index: int
+    index: Unsigned
     term: Term  # the term of the entry at `index`
     document: Committed | None
     configuration: Configuration = field(default_factory=Configuration)
@@ -117,10 +121,10 @@ class VoteRequest:
     """
 
     term: Term
-    last_index: int
+    last_index: Unsigned
     last_term: Term
     pre: bool
-    group: int = 0
+    group: Unsigned = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +137,7 @@ class VoteReply:
     term: Term
     granted: bool
     pre: bool
-    group: int = 0  # the group id of the request
+    group: Unsigned = 0  # the group id of the request
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +149,13 @@ class Append:
     """
 
     term: Term
-    prev_index: int
+    prev_index: Unsigned
     prev_term: Term
     entries: tuple[Entry, ...]
-    commit: int
+    commit: Unsigned
     quorum: bool
     snapshot: Snapshot | None = None
-    group: int = 0
+    group: Unsigned = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,8 +168,8 @@ class AppendReply:
 
     term: Term
     accepted: bool
-    index: int
-    group: int = 0  # the group id of the request
+    index: Unsigned
+    group: Unsigned = 0  # the group id of the request
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,17 +190,13 @@ class Handover:
 
     term: Term
     successor: CoordinatorId
-    group: int = 0
+    group: Unsigned = 0
 
 
 Message = VoteRequest | VoteReply | Append | AppendReply | Introduction | Handover
 
 _KIND = struct.Struct("!BB")
-_VOTE_REQUEST = struct.Struct("!QQQ?Q")
-_VOTE_REPLY = struct.Struct("!Q??Q")
-_APPEND = struct.Struct("!QQQQ??IQ")
-_HANDOVER = struct.Struct("!QQ")
-_APPEND_REPLY = struct.Struct("!Q?QQ")
+_KINDS: tuple[type[Message], ...] = (VoteRequest, VoteReply, Append, AppendReply, Introduction, Handover)
 _ENTRY = struct.Struct("!QBI")
 
 # An entry's kind; a snapshot's flags.
@@ -209,56 +209,27 @@ _DOCUMENT = struct.Struct("!QQI")
 _STATE = struct.Struct("!QQH")
 _LONG = struct.Struct("!Q")
 _SIZE = struct.Struct("!I")
+_StoredConfiguration = tuple[Disks, frozenset[CoordinatorId], Mapping[CoordinatorId, str], Unsigned]
 
 
 def encode(message: Message) -> bytes:
     """Encode a message, without the transport's length prefix."""
-    match message:
-        case VoteRequest():
-            body = _VOTE_REQUEST.pack(message.term, message.last_index, message.last_term, message.pre, message.group)
-            return _KIND.pack(VERSION, 1) + body
-        case VoteReply():
-            return _KIND.pack(VERSION, 2) + _VOTE_REPLY.pack(message.term, message.granted, message.pre, message.group)
-        case Append():
-            return _KIND.pack(VERSION, 3) + _encode_append(message)
-        case AppendReply():
-            body = _APPEND_REPLY.pack(message.term, message.accepted, message.index, message.group)
-            return _KIND.pack(VERSION, 4) + body
-        case Introduction():
-            return _KIND.pack(VERSION, 5) + _encode_json(dict(message.voters))
-        case Handover():
-            return (
-                _KIND.pack(VERSION, 6) + _HANDOVER.pack(message.term, message.group) + _encode_json(message.successor)
-            )
+    return _KIND.pack(VERSION, _KINDS.index(type(message))) + msgspec.msgpack.encode(message)
 
 
 def decode(data: bytes) -> Message:
     """Decode a message that :func:`encode` produced. Raises MalformedMessage."""
-    reader = Reader(data)
-    version, kind = reader.unpack(_KIND)
+    version, kind = Reader(data).unpack(_KIND)
     if version != VERSION:
         raise MalformedMessage(f"a peer speaks version {version}; this program speaks {VERSION}")
-    message: Message
-    match kind:
-        case 1:
-            term, last_index, last_term, pre, group = reader.unpack(_VOTE_REQUEST)
-            message = VoteRequest(Term(term), last_index, Term(last_term), bool(pre), group)
-        case 2:
-            term, granted, pre, group = reader.unpack(_VOTE_REPLY)
-            message = VoteReply(Term(term), bool(granted), bool(pre), group)
-        case 3:
-            message = _decode_append(reader)
-        case 4:
-            term, accepted, index, group = reader.unpack(_APPEND_REPLY)
-            message = AppendReply(Term(term), bool(accepted), index, group)
-        case 5:
-            message = Introduction(_disks(_decode_json(reader)))
-        case 6:
-            term, group = reader.unpack(_HANDOVER)
-            message = Handover(Term(term), CoordinatorId(_text(_decode_json(reader))), group)
-        case _:
-            raise MalformedMessage(f"no message has kind {kind}")
-    reader.finish()
+    if kind >= len(_KINDS):
+        raise MalformedMessage(f"no message has kind {kind}")
+    try:
+        message = msgspec.msgpack.decode(memoryview(data)[_KIND.size :], type=_KINDS[kind])
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise MalformedMessage(f"a {_KINDS[kind].__name__} cannot be decoded: {error}") from error
+    if isinstance(message, Append):
+        _check_append(message)
     return message
 
 
@@ -315,37 +286,23 @@ class Reader:
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
         return layout.unpack(self.take(layout.size))
 
-    def finish(self) -> None:
-        """Raise MalformedMessage if any bytes are unread."""
-        if not self.empty:
-            raise MalformedMessage(f"{len(self._data) - self._offset} bytes too many")
 
-
-def _encode_append(message: Append) -> bytes:
-    head = _APPEND.pack(
-        message.term,
-        message.prev_index,
-        message.prev_term,
-        message.commit,
-        message.quorum,
-        message.snapshot is not None,
-        len(message.entries),
-        message.group,
-    )
-    snapshot = _encode_snapshot(message.snapshot) if message.snapshot is not None else b""
-    return b"".join([head, snapshot, *_encode_entries(message.entries)])
-
-
-def _decode_append(reader: Reader) -> Append:
-    term, prev_index, prev_term, commit, quorum, has_snapshot, count, group = reader.unpack(_APPEND)
-    snapshot = _decode_snapshot(reader) if has_snapshot else None
-    entries = _decode_entries(reader, count)
-    if snapshot is not None and (snapshot.index, snapshot.term) != (prev_index, prev_term):
-        raise MalformedMessage("a snapshot and the entries after it do not fit together")
-    terms = [prev_term, *(entry.term for entry in entries), term]
+def _check_append(append: Append) -> None:
+    if (snapshot := append.snapshot) is not None:
+        _check_snapshot(snapshot)
+        if (snapshot.index, snapshot.term) != (append.prev_index, append.prev_term):
+            raise MalformedMessage("a snapshot and the entries after it do not fit together")
+    if any(entry.document is not None and entry.configuration is not None for entry in append.entries):
+        raise MalformedMessage("an entry has both a document and a configuration")
+    terms = [0, append.prev_term, *(entry.term for entry in append.entries), append.term]
     if any(left > right for left, right in itertools.pairwise(terms)):
         raise MalformedMessage("terms go backwards in a log")
-    return Append(Term(term), prev_index, Term(prev_term), entries, commit, bool(quorum), snapshot, group)
+
+
+def _check_snapshot(snapshot: Snapshot) -> None:
+    document = snapshot.document
+    if document is not None and not (0 <= document.index <= snapshot.index and 0 <= document.term <= snapshot.term):
+        raise MalformedMessage("a snapshot is older than its document")
 
 
 def _encode_entries(entries: Sequence[Entry]) -> list[bytes]:
@@ -382,47 +339,17 @@ def _decode_entries(reader: Reader, count: int) -> tuple[Entry, ...]:
 def _encode_configuration(configuration: Configuration) -> bytes:
     voters = dict(configuration.voters)
     addresses = dict(configuration.addresses)
-    return _encode_json([voters, sorted(configuration.learners), addresses, configuration.group])
-
-
-def _decode_configuration(reader: Reader) -> Configuration:
-    match _decode_json(reader):
-        case dict(voters):  # in logs of format 2
-            return Configuration(_disks(voters))
-        case [voters, list(learners), addresses, int(group)] if 0 <= group < 2**64:
-            ids = frozenset(CoordinatorId(_text(learner)) for learner in learners)
-            return Configuration(_disks(voters), ids, _by_replica(addresses), group)
-        case _:
-            raise MalformedMessage("a configuration should have voters, learners, addresses and a group")
-
-
-def _encode_json(value: object) -> bytes:
-    body = json.dumps(value, sort_keys=True).encode()
+    body = json.dumps([voters, sorted(configuration.learners), addresses, configuration.group], sort_keys=True).encode()
     return _SIZE.pack(len(body)) + body
 
 
-def _decode_json(reader: Reader) -> object:
+def _decode_configuration(reader: Reader) -> Configuration:
     (size,) = reader.unpack(_SIZE)
     try:
-        return json.loads(reader.take(size))
-    except (ValueError, RecursionError) as error:
-        raise MalformedMessage(f"a field is not JSON: {error}") from error
-
-
-def _disks(decoded: object) -> Disks:
-    return {replica: DiskId(disk) for replica, disk in _by_replica(decoded).items()}
-
-
-def _by_replica(decoded: object) -> dict[CoordinatorId, str]:
-    if not isinstance(decoded, dict):
-        raise MalformedMessage(f"a mapping by replica was expected, not {type(decoded).__name__}")
-    return {CoordinatorId(replica): _text(value) for replica, value in decoded.items()}
-
-
-def _text(decoded: object) -> str:
-    if not isinstance(decoded, str):
-        raise MalformedMessage(f"a string was expected, not {type(decoded).__name__}")
-    return decoded
+        stored = msgspec.convert(json.loads(reader.take(size)), _StoredConfiguration | Disks)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise MalformedMessage(f"a configuration cannot be decoded: {error}") from error
+    return Configuration(*stored) if isinstance(stored, tuple) else Configuration(stored)  # format 2 has only voters
 
 
 def _encode_snapshot(snapshot: Snapshot) -> bytes:
@@ -445,6 +372,7 @@ def _decode_snapshot(reader: Reader) -> Snapshot:
     if not flags & _DOCUMENT_FOLLOWS:
         return Snapshot(index, Term(term), None, configuration)
     document_index, document_term, size = reader.unpack(_DOCUMENT)
-    if document_index > index or document_term > term:
-        raise MalformedMessage("a snapshot is older than its document")
-    return Snapshot(index, Term(term), Committed(reader.take(size), Term(document_term), document_index), configuration)
+    document = Committed(reader.take(size), Term(document_term), document_index)
+    snapshot = Snapshot(index, Term(term), document, configuration)
+    _check_snapshot(snapshot)
+    return snapshot

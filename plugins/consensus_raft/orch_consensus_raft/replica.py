@@ -13,7 +13,7 @@ anything that it had not made durable.
 import asyncio
 import logging
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import assert_never
@@ -23,7 +23,6 @@ from orch_consensus_raft.events import (
     AddLearner,
     Apply,
     Drop,
-    Effect,
     Event,
     Lead,
     PeerConnected,
@@ -33,7 +32,6 @@ from orch_consensus_raft.events import (
     Postpone,
     Promote,
     Proposal,
-    Received,
     Refuse,
     Remove,
     Replace,
@@ -45,7 +43,7 @@ from orch_consensus_raft.events import (
     Transfer,
 )
 from orch_consensus_raft.messages import Configuration, PersistentState
-from orch_consensus_raft.node import Node, Role, Timing
+from orch_consensus_raft.node import Node, Role
 from orch_consensus_raft.transport import Transport
 from orch_consensus_raft.wal import LogInUse, WriteAheadLog
 from orch_core.contracts.address import split
@@ -143,14 +141,11 @@ class RaftLeadership(Leadership):
 
 
 class RaftReplica(Consensus, ReplicaMembership):
-    """The Raft replica in one coordinator, which runs the Raft state machine with a real network, disk and timer.
-
-    `draw` returns random numbers in [0, 1), which randomize the election timeouts.
-    """
+    """The Raft replica in one coordinator, which runs the Raft state machine with a real network, disk and timer."""
 
     encrypts = True
 
-    def __init__(self, spec: ReplicaSpec, *, draw: Callable[[], float] = random.random) -> None:
+    def __init__(self, spec: ReplicaSpec) -> None:
         if spec.id not in spec.peers:
             raise ConfigurationError(f"replica {spec.id} is not among the replicas {', '.join(spec.peers)}")
         if spec.joins and len(spec.peers) > 1:
@@ -158,10 +153,9 @@ class RaftReplica(Consensus, ReplicaMembership):
         if spec.options:
             raise ConfigurationError(f"raft has no option {', '.join(spec.options)}")
         self._spec = spec
-        self._draw = draw
         self._wal = WriteAheadLog(spec.folder, spec.id)
-        self._transport = Transport(spec, self._deliver, self._peer_connected, self._peer_reset)
         self._inbox: asyncio.Queue[Event | _Request] = asyncio.Queue(INBOX_SIZE)
+        self._transport = Transport(spec, self._inbox.put, self._peer_connected, self._peer_reset)
         # Connection events in the order of their arrival, at most two per peer.
         self._link_events: dict[PeerConnected | PeerReset, None] = {}
         self._state_changed = _Notifier()
@@ -190,9 +184,7 @@ class RaftReplica(Consensus, ReplicaMembership):
         try:
             saved = await self._open_log()
             spec = self._spec
-            self._node = Node(
-                spec.id, spec.peers, saved, loop.time(), random=self._draw, timing=Timing(), joins=spec.joins
-            )
+            self._node = Node(spec.id, spec.peers, saved, loop.time(), random=random.random, joins=spec.joins)
             self._newest = self._node.log.base.document
             await self._transport.start(saved.disk)
         except BaseException:
@@ -301,9 +293,6 @@ class RaftReplica(Consensus, ReplicaMembership):
 
     # ---- callbacks of the transport and the timer --------------------------------------------------------------------
 
-    async def _deliver(self, received: Received) -> None:
-        await self._inbox.put(received)
-
     def _peer_connected(self, peer: CoordinatorId, round_trip_s: float) -> None:
         self._queue_link_event(PeerConnected(peer, round_trip_s))
 
@@ -356,14 +345,10 @@ class RaftReplica(Consensus, ReplicaMembership):
         self._reset_timer(node)
 
     def _handle(self, node: Node, event: Event | _Request) -> None:
+        """Pass one event to the node, and carry out its effects."""
+        request = event if isinstance(event, _Request) else None
         now = asyncio.get_running_loop().time()
-        if isinstance(event, _Request):
-            self._perform(node, node.handle(event.event, now), event)
-        else:
-            self._perform(node, node.handle(event, now))
-
-    def _perform(self, node: Node, effects: tuple[Effect, ...], request: _Request | None = None) -> None:
-        for effect in effects:
+        for effect in node.handle(event.event if isinstance(event, _Request) else event, now):
             match effect:
                 case Send():
                     self._send(effect)

@@ -18,13 +18,13 @@ The timeouts in this module are those for a nearby peer. A distant one gets more
 
 import asyncio
 import hmac
-import json
 import logging
 import secrets
 import socket
 import struct
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import NamedTuple
+
+import msgspec
 
 from orch_consensus_raft.events import Received
 from orch_consensus_raft.messages import LEGACY_DISK, VERSION, DiskId, Message, decode, encode
@@ -48,12 +48,16 @@ _LENGTH = struct.Struct("!I")
 logger = logging.getLogger(__name__)
 
 
-class _Caller(NamedTuple):
-    """The authenticated identity of a replica that has connected to this one. `disk` is the random id of its log."""
+class _Greeting(msgspec.Struct, rename={"sender": "from", "recipient": "to"}):
+    """The dialler's part of the handshake, sent as JSON. `disk` is the random id of its log."""
 
-    id: CoordinatorId
+    version: int
+    sender: CoordinatorId
     disk: DiskId
     address: str
+    recipient: CoordinatorId
+    nonce: str  # this and `proof` are hexadecimal
+    proof: str
 
 
 class Transport:
@@ -195,17 +199,10 @@ class Transport:
         """Perform the client side of the authentication handshake."""
         peer_nonce = await _read_frame(reader, HANDSHAKE_LIMIT)
         own_nonce = secrets.token_bytes(NONCE_SIZE)
-        proof = self._proof(b"dial", peer_nonce, own_nonce, self._me, peer, self._disk, self._peers[self._me])
-        hello = {
-            "version": VERSION,
-            "from": self._me,
-            "disk": self._disk,
-            "address": self._peers[self._me],
-            "to": peer,
-            "nonce": own_nonce.hex(),
-            "proof": proof.hex(),
-        }
-        _write_frame(writer, json.dumps(hello).encode())
+        address = self._peers[self._me]
+        proof = self._proof(b"dial", peer_nonce, own_nonce, self._me, peer, self._disk, address)
+        hello = _Greeting(VERSION, self._me, self._disk, address, peer, own_nonce.hex(), proof.hex())
+        _write_frame(writer, msgspec.json.encode(hello))
         answer = await _read_frame(reader, HANDSHAKE_LIMIT)
         if not hmac.compare_digest(answer, self._proof(b"accept", peer_nonce, own_nonce, self._me, peer)):
             raise MalformedMessage(f"the process that answers for {peer} does not know the job's token")
@@ -231,10 +228,10 @@ class Transport:
         reader, writer = await links.streams(sock, unanswered_ms=TCP_USER_TIMEOUT_MS)
         try:
             async with asyncio.timeout(HANDSHAKE_S + links.slack_of(sock)):
-                caller = await self._server_handshake(reader, writer)
-            if caller is not None:
-                await self._serve_inbound(caller, reader, writer)
-        except (OSError, EOFError, ValueError, MalformedMessage) as error:
+                hello = await self._server_handshake(reader, writer)
+            if hello is not None:
+                await self._serve_inbound(hello, reader, writer)
+        except (OSError, EOFError, ValueError, msgspec.DecodeError, MalformedMessage) as error:
             where = writer.get_extra_info("peername")
             logger.warning("connection refused replica=%s from=%s error=%s", self._me, where, str(error) or repr(error))
         finally:
@@ -243,23 +240,20 @@ class Transport:
     def _on_server_error(self, error: BaseException) -> None:
         logger.error("a connection broke replica=%s", self._me, exc_info=error)
 
-    async def _server_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Caller | None:
-        """Perform the server side of the authentication handshake, and return the peer's identity.
+    async def _server_handshake(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> _Greeting | None:
+        """Perform the server side of the authentication handshake, and return the peer's verified greeting.
 
         Returns None if the peer wanted to reach another replica.
         """
         own_nonce = secrets.token_bytes(NONCE_SIZE)
         _write_frame(writer, own_nonce)
-        hello = json.loads(await _read_frame(reader, HANDSHAKE_LIMIT))
-        if not isinstance(hello, dict) or hello.get("version") != VERSION:
+        hello = msgspec.json.decode(await _read_frame(reader, HANDSHAKE_LIMIT), type=_Greeting)
+        if hello.version != VERSION:
             raise MalformedMessage(f"not a greeting of version {VERSION}")
-        fields = [hello.get(key) for key in ("from", "disk", "address", "to", "nonce", "proof")]
-        if not all(isinstance(value, str) for value in fields):
-            raise MalformedMessage("a greeting lacks something")
-        peer, disk, address, recipient, nonce, proof = map(str, fields)
-        peer_nonce = bytes.fromhex(nonce)
-        expected = self._proof(b"dial", own_nonce, peer_nonce, peer, recipient, disk, address)
-        if not hmac.compare_digest(bytes.fromhex(proof), expected):
+        peer, recipient = hello.sender, hello.recipient
+        peer_nonce = bytes.fromhex(hello.nonce)
+        expected = self._proof(b"dial", own_nonce, peer_nonce, peer, recipient, hello.disk, hello.address)
+        if not hmac.compare_digest(bytes.fromhex(hello.proof), expected):
             raise MalformedMessage(f"{peer!r} does not know the job's token")
         if recipient != self._me or peer == self._me:
             if (peer, recipient) not in self._misdirected:  # the caller retries until it learns of a removal
@@ -269,15 +263,17 @@ class Transport:
             self._misdirected.add((peer, recipient))
             return None
         _write_frame(writer, self._proof(b"accept", own_nonce, peer_nonce, peer, self._me))
-        return _Caller(CoordinatorId(peer), DiskId(disk), address)
+        return hello
 
-    async def _serve_inbound(self, caller: _Caller, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer, disk, address = caller
+    async def _serve_inbound(
+        self, hello: _Greeting, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        peer, disk = hello.sender, hello.disk
         identity = peer, disk  # a replaced replica may still connect, and must not displace its successor's link
         if (old := self._inbound.get(identity)) is not None:
             old.transport.abort()  # the peer has abandoned the old connection
         self._inbound[identity] = writer
-        self._callers[peer] = address
+        self._callers[peer] = hello.address
         self._update_diallers()
         self._connected(peer)
         try:

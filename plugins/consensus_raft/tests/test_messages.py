@@ -72,6 +72,10 @@ def test_damaged_bytes_are_malformed_or_another_message(which: int, data: st.Dat
         Append(Term(3), 0, Term(0), (Entry(Term(2), b""), Entry(Term(1), b"")), 0, True),
         Append(Term(3), 6, Term(2), (), 7, True, Snapshot(7, Term(2), None)),
         Append(Term(3), 7, Term(2), (), 7, True, Snapshot(7, Term(2), Committed(b"", Term(2), 8))),
+        Append(Term(3), 7, Term(2), (), 7, True, Snapshot(7, Term(2), Committed(b"", Term(2), -1))),
+        Append(Term(3), -1, Term(0), (), 0, True),
+        Append(Term(3), 0, Term(-1), (), 0, True),
+        Append(Term(3), 0, Term(0), (Entry(Term(3), b"", GROWN),), 0, True),
     ],
 )
 def test_an_inconsistent_append_is_malformed(append: Append) -> None:
