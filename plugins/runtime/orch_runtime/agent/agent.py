@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
-from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import health_check, saved_states, scaled_workers, slurm_job_end
@@ -46,7 +46,7 @@ from orch_runtime.agent.spawn.spawning import Spawning
 from orch_runtime.agent.stack_collector import StackSender
 from orch_runtime.agent.warning_signals import WarningSignals
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
-from orch_runtime.agent.workers import WorkerProgram, Workers
+from orch_runtime.agent.workers import Workers
 from orch_runtime.curves.file_format import run_folder
 from orch_runtime.local import network_interfaces, setup_files, slurm_allocation, user_signals
 from orch_runtime.local.attached_dashboards import AttachedDashboards
@@ -124,7 +124,7 @@ class Agent:
         display: JobDisplay,
         part: Part = WHOLE_JOB,
         *,
-        worker: WorkerProgram = worker_program,
+        worker: Callable[[JobSpec], Sequence[str]] = worker_program,
         coordinator: CoordinatorProgram = coordinator_program,
         connect: Connect = LeaderStream,
         spawning: Spawning | None = None,
@@ -164,34 +164,28 @@ class Agent:
             self._fork_server.changed = self.changed
         uses_protocol = traits_of(job.spec.mode).uses_protocol
         self._leader_connection = LeaderConnection(self._reporter, leaders, part.cluster_state)
-        self._stack_sender = StackSender(job, part.host or socket.gethostname())
+        self._host = part.host or socket.gethostname()
+        self._stack_sender = StackSender(job, self._host)
         self._dashboards = AttachedDashboards(job, part.agent or "agent", "agent")
         self._curves = CurveKeeper(run_folder(folder.path, job.started_at))
         self._workers: LocalWorkers
+        host = Host(folder, job, part.address or HOST, self._spawner, self._pump, self._reporter, self)
         if part.has_workers and not uses_protocol:
-            host = Host(folder, job, part.address or HOST, self._spawner, self._pump, self._reporter, self)
             self._workers = plugins.installed().call_mode(job.spec.mode, "orch_make_workers", host=host)
         else:
+            state = part.cluster_state
             self._workers = Workers(
-                folder,
-                job,
-                lambda _: worker(self._code.spec),
+                host,
+                lambda: worker(self._code.spec),
                 self._worker_variables,
-                self._spawner,
-                self._pump,
                 self._fork_server,
-                self._reporter,
                 self._curves,
-                self,
-                ()
-                if part.cluster_state is None
-                else inherited(part.cluster_state, self._reporter.agent, time.monotonic()),
+                () if state is None else inherited(state, self._reporter.agent, time.monotonic()),
                 shows_all_ranks=part.shows_all_ranks,
             )
         self._closing = Shutdown(job.spec.grace_s, leaders.values(), led_at=time.monotonic())
         events = EventLog(folder.path / "events.jsonl", display.announce, self._upkeep.found_full)
         self._event_reporter = EventReporter(job, events, part.agent, part.exports)
-        self._host = part.host or socket.gethostname()
         self._coordinators.report = self._report_event
         self._leaderless = LeaderlessWatch(
             folder.path, self._host, lambda: self._reporter.read_steps(), self.in_background

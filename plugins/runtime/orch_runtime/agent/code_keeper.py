@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from pathlib import Path
 
 from orch_core.contracts.cluster_state import ClusterState, Event
@@ -32,6 +32,7 @@ ReportEvent = Callable[[Event], None]
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class CodeKeeper:
     """The component of an agent that provides new workers with the job's current code and script arguments.
 
@@ -47,27 +48,20 @@ class CodeKeeper:
             that orch has launched on other hosts, which would only repeat the message.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        job: JobFile,
-        changed: Callable[[], None],
-        report: ReportEvent,
-        in_background: Callable[..., None],
-        *,
-        watches: bool,
-    ) -> None:
-        self.spec = job.spec  # with the code and arguments for new workers
-        self._folder = folder
-        self._job = job
-        self._watches = watches
-        self._changed = changed
-        self._report = report
-        self._in_background = in_background
-        self._directory = job.directory or os.curdir
+    folder: Path
+    job: JobFile
+    changed: Callable[[], None]
+    report: ReportEvent
+    in_background: Callable[..., None]
+    _: KW_ONLY
+    watches: bool
+
+    def __post_init__(self) -> None:
+        self.spec = self.job.spec  # with the code and arguments for new workers
+        self._directory = self.job.directory or os.curdir
         self._followed: ClusterState | None = None
         self._recorded: code_versions.Program | None = None
-        self._present = set() if job.spec.code is None else {job.spec.code.digest}
+        self._present = set() if self.job.spec.code is None else {self.job.spec.code.digest}
         self._fetcher: asyncio.Task[None] | None = None
         self._watcher: threading.Thread | None = None
         self._watched = ""
@@ -81,7 +75,7 @@ class CodeKeeper:
     @property
     def variables(self) -> dict[str, str]:
         """The environment variables that make a new process run the job's current code version."""
-        return code_versions.variables(self._folder, self.spec.code, self.spec)
+        return code_versions.variables(self.folder, self.spec.code, self.spec)
 
     def follow(self, cluster_state: ClusterState) -> None:
         """Switch to the version of the user's code and the script arguments that `cluster_state` prescribes.
@@ -99,9 +93,10 @@ class CodeKeeper:
         program = code_versions.Program(cluster_state.started_at, spec.code, spec, self._directory)
         if program != self._recorded and not cluster_state.is_trying_update:
             self._recorded = program
-            self._in_background(code_versions.record, self._folder, program)
+            self.in_background(code_versions.record, self.folder, program)
         if cluster_state.coordinators:
-            self._job = replace(self._job, coordinators=_addresses(cluster_state))
+            addresses = tuple(CoordinatorAddress(replica.id, replica.address) for replica in cluster_state.coordinators)
+            self.job = replace(self.job, coordinators=addresses)
         if self.is_ready:
             self._watch()
         elif self._fetcher is None or self._fetcher.done():
@@ -119,36 +114,35 @@ class CodeKeeper:
         is_reported = False
         while (code := self.spec.code) is not None and not self.is_ready:
             try:
-                await fetch_code(self._job, self._folder, code.digest)
+                await fetch_code(self.job, self.folder, code.digest)
                 self._present.add(code.digest)
             except ConfigurationError as error:
                 if not is_reported:
-                    self._report(
+                    self.report(
                         Event(time.time(), EventKind.CODE_MISSING, f"{error}; no worker starts here until it arrives")
                     )
                 is_reported = True
                 await asyncio.sleep(RETRY_S)
         self._watch()
-        self._changed()
+        self.changed()
 
     # ---------------------------------------------------------------- edited files
 
     def _watch(self) -> None:
         """Start a thread that reports when the user edits the project's files. Each code version gets one thread."""
         code = self.spec.code
-        if not self._watches or code is None or code.digest == self._watched:
+        if not self.watches or code is None or code.digest == self._watched:
             return
         self._stop_watching.set()
-        stop_watching = threading.Event()
+        self._stop_watching = threading.Event()
         self._watched = code.digest
-        self._stop_watching = stop_watching
         arguments = code.digest, self._stop_watching, asyncio.get_running_loop()
         self._watcher = threading.Thread(target=self._await_edit, args=arguments, name="agent-code", daemon=True)
         self._watcher.start()
 
     def _await_edit(self, digest: str, stop: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
         try:
-            archive = CodeArchive.read(code_versions.archive_path(self._folder, digest))
+            archive = CodeArchive.read(code_versions.archive_path(self.folder, digest))
             files = EditedFiles(code_versions.project_folder(self.spec, self._directory), archive)
         except (ConfigurationError, OSError) as error:
             logger.warning("event=code-not-watched why=%r", str(error))
@@ -165,10 +159,13 @@ class CodeKeeper:
             f"({digest[:12]}), also for new workers: to use the present one, {how}. Data and installed libraries "
             "are not pinned"
         )
+
+        def report_edit() -> None:
+            if not stop.is_set():
+                self.report(Event(time.time(), EventKind.CODE_CHANGED, text))
+
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(
-                lambda: stop.is_set() or self._report(Event(time.time(), EventKind.CODE_CHANGED, text))
-            )
+            loop.call_soon_threadsafe(report_edit)
 
 
 class EditedFiles:
@@ -200,7 +197,3 @@ class EditedFiles:
             return isinstance(error, FileNotFoundError) and name in self._equal
         self._equal[name] = fingerprint
         return False
-
-
-def _addresses(cluster_state: ClusterState) -> tuple[CoordinatorAddress, ...]:
-    return tuple(CoordinatorAddress(replica.id, replica.address) for replica in cluster_state.coordinators)

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import OrchError
@@ -31,6 +32,7 @@ RELAYED_SPREAD_S = 2.0  # and all hosts within this time
 REPORTED_S = 30.0  # how long a signal stays in the agent's status, which outlasts an election
 
 
+@dataclass(eq=False, repr=False)
 class WarningSignals:
     """An agent's handler of SIGUSR1 and SIGUSR2, with which batch schedulers warn of a job's time limit.
 
@@ -46,19 +48,13 @@ class WarningSignals:
         announce: Shows a message to the user. Any thread may call it.
     """
 
-    def __init__(
-        self,
-        job: Callable[[], JobFile],
-        state: Callable[[], ClusterState | None],
-        processes: Callable[[], Sequence[Process]],
-        sent_to_all: Callable[[], bytes],
-        announce: Callable[[str], None],
-    ) -> None:
-        self._job = job
-        self._state = state
-        self._processes = processes
-        self._sent_to_all = sent_to_all
-        self._announce = announce
+    job: Callable[[], JobFile]
+    state: Callable[[], ClusterState | None]
+    processes: Callable[[], Sequence[Process]]
+    sent_to_all: Callable[[], bytes]
+    announce: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self._own: WarningSignal | None = None
         self._newest_at = 0.0  # of the signals that the leader has repeated
         self._handled_at: dict[int, float] = {}  # monotonic time, by signal
@@ -92,7 +88,7 @@ class WarningSignals:
             return
         self._own = WarningSignal(time.time(), number)
         if requeues:
-            self._announce(f"{name}: the job stops with a checkpoint, and its Slurm job is requeued")
+            self.announce(f"{name}: the job stops with a checkpoint, and its Slurm job is requeued")
         else:
             threading.Thread(target=self._request_checkpoint, args=(name, why_not), name="warning", daemon=True).start()
 
@@ -115,8 +111,8 @@ class WarningSignals:
 
         Return the decision, and an explanation for the user if `--max-resubmits` prevents the requeue.
         """
-        spec = self._job().spec
-        state = self._state()
+        spec = self.job().spec
+        state = self.state()
         is_asked = spec.requeue or (state is not None and decisions.requeue_signal(state) == name)
         if not is_asked or (slurm_job := slurm_allocation.of_job(spec)) is None:
             return False, ""
@@ -125,14 +121,14 @@ class WarningSignals:
         return True, ""
 
     def _note_broadcasts(self) -> None:
-        self._broadcast_at |= dict.fromkeys(self._sent_to_all(), time.monotonic())
+        self._broadcast_at |= dict.fromkeys(self.sent_to_all(), time.monotonic())
 
     def _forward(self, number: int) -> None:
         self._note_broadcasts()
         if self._broadcast_at.get(number, -math.inf) >= self._handled_at[number]:
             return
         for pid in (
-            pid for process in self._processes() if not process.ended for pid in (process.pid, *process.other_pids)
+            pid for process in self.processes() if not process.ended for pid in (process.pid, *process.other_pids)
         ):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -140,7 +136,7 @@ class WarningSignals:
     def _request_checkpoint(self, name: str, remark: str) -> None:
         from orch_runtime.rpc import client
 
-        job = self._job()
+        job = self.job()
         try:
             client.command(
                 [coordinator.address for coordinator in job.coordinators],
@@ -150,6 +146,6 @@ class WarningSignals:
                 tls_token=job.tls_token,
             )
         except OrchError as error:
-            self._announce(f"{name}: the job keeps training without a new checkpoint: {error}{remark}")
+            self.announce(f"{name}: the job keeps training without a new checkpoint: {error}{remark}")
         else:
-            self._announce(f"{name}: the job writes a checkpoint and keeps training{remark}")
+            self.announce(f"{name}: the job writes a checkpoint and keeps training{remark}")

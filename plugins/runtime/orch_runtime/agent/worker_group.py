@@ -13,6 +13,7 @@ import secrets
 import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Protocol
 
 from orch_core.contracts.errors import ConfigurationError
@@ -51,33 +52,29 @@ class GroupOwner(Protocol):
         """Record that one of the worker's processes cannot be created. The others are being killed."""
 
 
+@dataclass(eq=False, repr=False)
 class WorkerGroup:
     """The processes of one worker, which start and end together. Use it only on the agent's event loop.
 
     `environments` has the environment variables of each process, so its length is the number of processes.
     """
 
-    def __init__(
-        self,
-        worker: WorkerId,
-        program: Sequence[str],
-        environments: Sequence[Mapping[str, str]],
-        spawner: Spawner,
-        fork_server: ForkClient | None,
-        owner: GroupOwner,
-    ) -> None:
-        self.worker = worker
-        self.size = len(environments)
+    worker: WorkerId
+    program: Sequence[str]
+    environments: Sequence[Mapping[str, str]]
+    spawner: Spawner
+    fork_server: ForkClient | None
+    owner: GroupOwner
+
+    def __post_init__(self) -> None:
+        self.size = len(self.environments)
         self.exit_code: int | None = None  # of the process that has ended the worker
         self.ended_by: int | None = None  # its local rank; None if it is the only one, or if the agent has killed it
         self.children: dict[int, Child] = {}  # by local rank
-        self._program = program
-        self._environments = environments
-        self._owner = owner
         self._group = ProcessGroup(
-            spawner, fork_server, started=self._started, exited=self._exited, failed=self._failed
+            self.spawner, self.fork_server, started=self._started, exited=self._exited, failed=self._failed
         )
-        self._address = f"orch-{worker}-{secrets.token_hex(16)}"
+        self._address = f"orch-{self.worker}-{secrets.token_hex(16)}"
         self._has_stopped_rank_zero = False  # see `follow_stops`
         self._lifelines: dict[int, Lifeline] = {}  # of the processes that have not started yet
         self._watches: dict[int, DeathWatch] = {}
@@ -150,7 +147,7 @@ class WorkerGroup:
         if self._group.is_ending:
             return
         name = process_name(self.worker, rank)
-        env = dict(self._environments[rank])
+        env = dict(self.environments[rank])
         if self.size > 1:
             env |= {local_ranks.RANK_VARIABLE: str(rank), local_ranks.ADDRESS_VARIABLE: self._address}
         if self._exits is not None:
@@ -160,7 +157,7 @@ class WorkerGroup:
             env[LIFELINE] = self._lifelines[rank].path
         except OSError as error:
             logger.warning("event=no-lifeline why=%r", str(error))  # a death is noticed when the memory is freed
-        self._group.start(name, self._program, env, self._owner.open_log(name))
+        self._group.start(name, self.program, env, self.owner.open_log(name))
 
     def _started(self, child: Child) -> None:
         rank = _rank_of(child)
@@ -168,18 +165,18 @@ class WorkerGroup:
         if (lifeline := self._lifelines.pop(rank, None)) is not None:
             self._watches[rank] = DeathWatch(child, lifeline, self._dies)
             self._watches[rank].start()
-        self._owner.started(self)
+        self.owner.started(self)
         for other in () if rank else range(1, self.size):
             self._start(other)
 
     def _failed(self, _: str, error: ConfigurationError) -> None:
         self.kill()
-        self._owner.cannot_start(self, error)
+        self.owner.cannot_start(self, error)
 
     def _dies(self, child: Child, number: int) -> None:
         if self.exit_code is None:
             self._end_with(child, -number)
-            self._owner.dies(self, number)
+            self.owner.dies(self, number)
 
     def _exited(self, child: Child) -> None:
         rank = _rank_of(child)
@@ -197,7 +194,7 @@ class WorkerGroup:
             with suppress(OSError):  # it may be in a full /dev/shm; the early exit is then noticed later
                 self._exits.write(str(rank).encode())
         if not self._group.busy:
-            self._owner.ended(self)
+            self.owner.ended(self)
 
     def _end_with(self, child: Child, code: int) -> None:
         self.exit_code = code

@@ -9,7 +9,7 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, assert_never
 
 from orch_core.contracts import codec
@@ -18,21 +18,17 @@ from orch_core.contracts.device_messages import VARIABLE as DEVICE_BRIEF
 from orch_core.contracts.device_messages import DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId, worker_and_local_rank
-from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.rollback import VARIABLE as GENERATION
 from orch_runtime.agent.device_reports import DeviceReports, check_timeout_s
-from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.report.curve_keeper import CurveKeeper
 from orch_runtime.agent.report.journals import Journals
-from orch_runtime.agent.report.reporter import ExitRecord, Reporter, first_failure, read_failure
+from orch_runtime.agent.report.reporter import ExitRecord, first_failure, read_failure
 from orch_runtime.agent.spawn import orphan_guardian
 from orch_runtime.agent.spawn.environment import worker_environment
 from orch_runtime.agent.spawn.fork_client import ForkClient
-from orch_runtime.agent.spawn.log_pump import LogPump
-from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.stack_collector import StackCollector
 from orch_runtime.agent.worker_group import WorkerGroup
-from orch_runtime.agent.worker_interface import Situation, Supervisor
+from orch_runtime.agent.worker_interface import Host, Situation
 from orch_runtime.curves.shared_buffer import VARIABLE as CURVES
 from orch_runtime.local.crash_note import last_step, read_join_problem, read_note, read_view
 from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
@@ -56,11 +52,11 @@ from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 
 SUSPENDED_S = 15.0  # a gap of this length between two heartbeats means that the host was frozen
 
-WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Workers:
     """The component of an agent that starts, monitors and stops this host's workers.
 
@@ -71,47 +67,31 @@ class Workers:
     Agents launched on other hosts set that flag, because the user's host builds all worker logs from what they print.
     """
 
-    def __init__(
-        self,
-        folder: JobFolder,
-        job: JobFile,
-        program: WorkerProgram,
-        environment: Mapping[str, str],
-        spawner: Spawner,
-        pump: LogPump,
-        fork_server: ForkClient | None,
-        reporter: Reporter,
-        curves: CurveKeeper,
-        supervisor: Supervisor,
-        processes: tuple[Process, ...] = (),
-        *,
-        shows_all_ranks: bool = False,
-    ) -> None:
-        self.processes = processes
-        self._shows_all_ranks = shows_all_ranks
-        self._folder = folder
-        self._job = job
-        self._program = program
-        self._environment = environment
-        self._spawner = spawner
-        self._pump = pump
-        self._fork_server = fork_server
-        self._reporter = reporter
-        self._curves = curves
-        self._supervisor = supervisor
+    host: Host
+    program: Callable[[], Sequence[str]]
+    environment: Mapping[str, str]
+    fork_server: ForkClient | None
+    curves: CurveKeeper
+    processes: tuple[Process, ...] = ()
+    _: KW_ONLY
+    shows_all_ranks: bool = False
+
+    def __post_init__(self) -> None:
         self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
         self._generations: dict[WorkerId, int] = {}  # of the workers that are being forked
         self._exit_reports: dict[WorkerId, ExitReport] = {}
-        self._devices = reporter.devices
+        self._devices = self.host.reporter.devices
         self._device_reports = DeviceReports()
-        self._devices.check_s = check_timeout_s(environment)
-        self._devices.per_worker = job.spec.procs_per_worker
+        self._devices.check_s = check_timeout_s(self.environment)
+        self._devices.per_worker = self.host.job.spec.procs_per_worker
         self._cluster_state: ClusterState | None = None
         self._has_failed = False
         self._refreshed_at = float("inf")
-        self._stack_collector = StackCollector(folder.path, self._captured, job.spec.procs_per_worker)
-        self.journals = Journals(job.job, job.started_at)
-        reporter.read_steps = self._read_steps
+        self._stack_collector = StackCollector(
+            self.host.folder.path, self._captured, self.host.job.spec.procs_per_worker
+        )
+        self.journals = Journals(self.host.job.job, self.host.job.started_at)
+        self.host.reporter.read_steps = self._read_steps
 
     @property
     def busy(self) -> bool:
@@ -136,7 +116,7 @@ class Workers:
             if group is not None and (stopped is not None) != process.stopped:
                 self._change(process, stopped=not process.stopped)
                 if group.size > 1 and stopped is not None:
-                    self._supervisor.announce(f"{process.worker} is frozen, because its local rank {stopped} is")
+                    self.host.supervisor.announce(f"{process.worker} is frozen, because its local rank {stopped} is")
             self._read_exit_report(process)
             if group is not None and process.killed_at is not None and now - process.killed_at >= UNKILLABLE_S:
                 self._give_up(group)
@@ -152,12 +132,12 @@ class Workers:
         """
         children = {child.name: child for group in self._groups.values() for child in group.children.values()}
         due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), children, now)
-        self.processes = observe(self.processes, cluster_state, step, now, self._reporter.machine)
+        self.processes = observe(self.processes, cluster_state, step, now, self.host.reporter.machine)
         self._cluster_state = cluster_state
         if cluster_state is not None:
             self._devices.follow(cluster_state)
-        if self._reporter.offer is None:
-            spec = self._job.spec
+        if self.host.reporter.offer is None:
+            spec = self.host.job.spec
             self._devices.expect(
                 spec.workers + spec.servers if cluster_state is None else len(cluster_state.wanted_slots)
             )
@@ -177,7 +157,9 @@ class Workers:
         """
         members = (process.worker for process in self.processes if not process.ended and process.joined is not None)
         return {
-            worker: step for worker in members if (step := last_step(self._folder.path / "notes" / worker)) is not None
+            worker: step
+            for worker in members
+            if (step := last_step(self.host.folder.path / "notes" / worker)) is not None
         }
 
     def _watch_device(self, group: WorkerGroup) -> None:
@@ -224,7 +206,7 @@ class Workers:
         """
         verdict = reconcile(
             situation.cluster_state,
-            self._job.spec,
+            self.host.job.spec,
             self.processes,
             now,
             situation.intent,
@@ -234,7 +216,7 @@ class Workers:
         )
         if verdict.failure is not None and not self._has_failed:
             self._has_failed = True
-            self._supervisor.failed(verdict.failure, own=True)
+            self.host.supervisor.failed(verdict.failure, own=True)
         self.carry_out(verdict.actions, now)
         return verdict.next_look
 
@@ -259,8 +241,8 @@ class Workers:
 
     def close(self) -> None:
         """Kill all workers and the fork server, and cancel pending forks."""
-        if self._fork_server is not None:
-            self._fork_server.close()
+        if self.fork_server is not None:
+            self.fork_server.close()
         for group in self._groups.values():
             group.kill()
         for worker, group in self._groups.items():
@@ -271,15 +253,15 @@ class Workers:
     # ---------------------------------------------------------------- starting a worker
 
     def _start(self, worker: WorkerId, now: float) -> None:
-        if worker in self._groups or (self._fork_server is not None and self._fork_server.is_warming(now)):
+        if worker in self._groups or (self.fork_server is not None and self.fork_server.is_warming(now)):
             return  # `reconcile` will request this start again
         cluster_state = self._cluster_state
         if self._devices.give(worker) is None:  # the leader removes or moves a slot
             if cluster_state is not None:
                 self.carry_out(free_device_for_main(worker, cluster_state, self.processes, now), now)
             return
-        program = self._program(self._job.spec)
-        group = WorkerGroup(worker, program, self._environments(worker), self._spawner, self._fork_server, self)
+        program = self.program()
+        group = WorkerGroup(worker, program, self._environments(worker), self.host.spawner, self.fork_server, self)
         self._groups[worker] = group
         group.start()
 
@@ -288,7 +270,7 @@ class Workers:
 
         This also creates the in-memory files through which the processes report to the agent. The variables name them.
         """
-        shared = worker_environment(self._environment, self._job.spec, worker)
+        shared = worker_environment(self.environment, self.host.job.spec, worker)
         indices = self._devices.indices(worker)
         joins = self._cluster_state is not None and bool(self._cluster_state.living_members)
         self._generations[worker] = 0 if self._cluster_state is None else self._cluster_state.generation
@@ -299,7 +281,7 @@ class Workers:
             brief = self._devices.brief(self._device_reports.open(worker, rank), joins=joins, siblings=siblings)
             environments.append(shared | {"ORCH_SLOT": str(index), DEVICE_BRIEF: codec.encode(brief).decode()})
         first = environments[0]
-        first[CURVES] = self._curves.open(worker)
+        first[CURVES] = self.curves.open(worker)
         if (journal := self.journals.open(worker)) is not None:
             first[JOURNAL] = journal
         try:
@@ -315,14 +297,16 @@ class Workers:
             self._close_reports(group.worker)
             self._devices.release(group.worker)
             del self._groups[group.worker]
-        self._supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
+        self.host.supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
 
     def open_log(self, process: str) -> int:
-        shown = self._shows_all_ranks or not worker_and_local_rank(process)[1]
+        shown = self.shows_all_ranks or not worker_and_local_rank(process)[1]
         try:
-            return self._pump.open(process, self._folder.log_of(process), shown=shown)
+            return self.host.pump.open(process, self.host.folder.log_of(process), shown=shown)
         except OSError as error:
-            self._supervisor.announce(f"the output of {process} is lost: its log cannot be opened ({error.strerror})")
+            self.host.supervisor.announce(
+                f"the output of {process} is lost: its log cannot be opened ({error.strerror})"
+            )
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def started(self, group: WorkerGroup) -> None:
@@ -333,7 +317,7 @@ class Workers:
         if pids := group.pids:
             self.journals.began(group.worker, pids[0], pids[1:])
             self._change(self._process(group.worker), other_pids=pids[1:])
-        self._supervisor.changed()
+        self.host.supervisor.changed()
 
     # ---------------------------------------------------------------- worker exit
 
@@ -346,7 +330,7 @@ class Workers:
         process, _ = self._read_exit_files(group)
         now = time.monotonic()
         self._change(process, dying_of=number, dying_at=process.dying_at or now, killed_at=process.killed_at or now)
-        self._supervisor.changed()
+        self.host.supervisor.changed()
 
     def ended(self, group: WorkerGroup) -> None:
         worker = group.worker
@@ -358,14 +342,14 @@ class Workers:
         self._devices.release(worker)
         code = -signal.SIGKILL if group.exit_code is None else group.exit_code
         if failure is not None and group.exit_code != 0 and may_fail_job(process, self._cluster_state):
-            self._supervisor.failed(failure, own=False)
+            self.host.supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
         for name in group.names:
-            self._pump.ended(name)
+            self.host.pump.ended(name)
         del self._groups[worker]
-        self._supervisor.in_background(orphan_guardian.sweep, str(self._folder.path), worker)
+        self.host.supervisor.in_background(orphan_guardian.sweep, str(self.host.folder.path), worker)
         logger.info("event=worker-ended worker=%s exit_code=%s", worker, group.exit_code)
-        self._supervisor.changed()
+        self.host.supervisor.changed()
 
     def _read_exit_files(self, group: WorkerGroup) -> tuple[Process, Failure | None]:
         """Read the files in which a dead worker has recorded what it was computing and why it failed.
@@ -378,10 +362,10 @@ class Workers:
         self.journals.ended(worker)
         self._read_device_report(worker)
         self._change(process, device_failed=self._devices.is_blamed(worker), local_rank=group.ended_by)
-        notes = self._folder.path / "notes"
+        notes = self.host.folder.path / "notes"
         file = notes / group.names[group.ended_by or 0]
         last_view = read_view(notes / f"{worker}.view")
-        failure = first_failure(None, filter(None, (read_failure(self._folder.path, name) for name in group.names)))
+        failure = first_failure(None, filter(None, (read_failure(self.host.folder.path, name) for name in group.names)))
         if failure is not None and process.asked_at is not None:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
         record = ExitRecord(
@@ -391,7 +375,7 @@ class Workers:
             step=last_step(file),
             join_problem=next(filter(None, (read_join_problem(notes, name) for name in group.names)), ""),
         )
-        self._reporter.record_exit(worker, record)
+        self.host.reporter.record_exit(worker, record)
         return process, failure
 
     def _read_exit_report(self, process: Process) -> LeaderlessEnd:
@@ -409,7 +393,7 @@ class Workers:
 
     def _close_reports(self, worker: WorkerId) -> None:
         self._device_reports.close(worker)
-        self._curves.ended(worker)
+        self.curves.ended(worker)
         if (report := self._exit_reports.pop(worker, None)) is not None:
             report.close()
 
@@ -418,7 +402,7 @@ class Workers:
 
         `stacks` is empty if the worker did not respond.
         """
-        self._reporter.captured(entry.worker, stacks)
+        self.host.reporter.captured(entry.worker, stacks)
         if entry.replaced and entry.worker in self._groups:
             self._change(self._process(entry.worker), stuck=True)
             if entry.device:

@@ -24,7 +24,7 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 from orch_core import failpoints, telemetry
 from orch_core.contracts import codec
@@ -67,87 +67,64 @@ class _Command:
     revision: asyncio.Future[int]  # of the committed cluster state that includes the command
 
 
+@dataclass(eq=False, repr=False)
 class Leader:
     """The component of a coordinator that makes the job's decisions whenever Raft elects this coordinator as leader.
 
     While the coordinator is not the leader, messages from workers and agents are ignored, and user commands raise
     LeadershipLost.
+
+    `first` is the cluster state to begin with if the Raft log is empty. The default is the state of a new job. With an
+    `identity`, the leader marks its states with the run's key, and refuses to continue another run's state.
     """
 
-    def __init__(
-        self,
-        consensus: Consensus,
-        spec: JobSpec,
-        board: Publisher,
-        elections: ElectionMonitor,
-        *,
-        started_at: float,
-        replaces_lost_replicas: bool = False,
-        alone: bool = False,
-        wall: Clock = time.time,
-        clock: Clock = time.monotonic,
-        rules: Rules | None = None,
-        first: ClusterState | None = None,
-        identity: RunIdentity | None = None,
-    ) -> None:
-        """Prepare a coordinator to act as the leader.
+    consensus: Consensus
+    spec: JobSpec
+    board: Publisher
+    elections: ElectionMonitor
+    _: KW_ONLY
+    started_at: float
+    replaces_lost_replicas: bool = False
+    alone: bool = False
+    wall: Clock = time.time
+    clock: Clock = time.monotonic
+    rules: Rules = field(default_factory=Rules)
+    first: ClusterState | None = None
+    identity: RunIdentity | None = None
 
-        `first` is the cluster state to begin with if the Raft log is empty. The default is the state of a new job.
-        With an `identity`, the leader marks its states with the run's key, and refuses to continue another run's state.
-        """
-        self._first = first or next_cluster_state.initial_cluster_state(spec, started_at)
-        self._consensus = consensus
-        self._spec = spec
-        self._identity = identity
-        self._board = board
-        self._elections = elections
-        self._started_at = started_at
-        self._replaces = replaces_lost_replicas
-        self._alone = alone
-        self._wall = wall
-        self._clock = clock
-        self._rules = rules or Rules()
+    def __post_init__(self) -> None:
         self._leader_term: _LeaderLoop | None = None
         self._resigned = 0  # consecutive terms that ended with a resignation
 
     async def run(self) -> None:
         """Wait to be elected, lead until the leadership is lost, and repeat until cancelled."""
         while True:
-            leadership = await self._consensus.lead()
-            if self._identity is not None and leadership.document is not None:
-                self._identity.check(leadership.document)
-            began_ns = self._elections.began_ns
+            leadership = await self.consensus.lead()
+            if self.identity is not None and leadership.document is not None:
+                self.identity.check(leadership.document)
+            began_ns = self.elections.began_ns
             logger.info("event=leading term=%d", leadership.term)
-            is_alone = self._alone and len(self._consensus.status().voters) <= 1
-            leader_state = LeaderState(self._clock, self._rules.decide, alone=is_alone)
-            leader_term = _LeaderLoop(leadership, self._consensus, self._board, leader_state, self._clock, self._wall)
-            leader_term.rules = self._rules
-            leader_term.run_key = "" if self._identity is None else self._identity.key
-            leader_term.replaces_lost_replicas = self._replaces
-            if (cluster := self._spec.cluster) is not None and cluster.coordinators:
-                leader_term.membership = ConsensusMembership(self._consensus, cluster.coordinators)
-            leader_term.patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
+            patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
+            leader_term = _LeaderLoop(self, leadership, patience_s)
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(_until_lost(leadership), name="until-lost")
-                    cluster_state = await leader_term.begin(
-                        self._first, self._spec, self._started_at, self._elections.led_at
-                    )
-                    self._elections.has_taken_over = True
+                    cluster_state = await leader_term.begin()
+                    self.elections.has_taken_over = True
                     telemetry.past_span(
                         telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
                     )
                     self._leader_term = leader_term
-                    self._board.open(leadership.term, cluster_state)
+                    self.board.open(leadership.term, cluster_state)
                     await leader_term.run_loop()
             except* LeadershipLost as lost:
                 logger.warning("event=leadership-lost term=%d why=%r", leadership.term, str(lost.exceptions[0]))
             finally:
                 self._leader_term = None
                 self._resigned = self._resigned + 1 if leader_term.resigned else 0
-                self._board.close()
-                self._elections.began_ns = time.time_ns()
-                self._elections.has_taken_over = False
+                self.board.close()
+                self.elections.began_ns = time.time_ns()
+                self.elections.has_taken_over = False
                 leader_term.end()
 
     def post(self, status: Status) -> None:
@@ -178,31 +155,24 @@ class Leader:
 class _LeaderLoop:
     """The leader loop for one term, with the state that is discarded when the term ends."""
 
-    def __init__(
-        self,
-        leadership: Leadership,
-        consensus: Consensus,
-        board: Publisher,
-        leader_state: LeaderState,
-        clock: Clock,
-        wall: Clock,
-    ) -> None:
+    def __init__(self, leader: Leader, leadership: Leadership, patience_s: float) -> None:
+        self._leader = leader
         self._leadership = leadership
-        self._consensus = consensus
-        self._board = board
-        self._leader_state = leader_state
-        self._clock = clock
-        self._wall = wall
-        self.patience_s = RESIGN_AFTER_S
+        self._patience_s = patience_s
+        self._consensus = leader.consensus
+        self._board = leader.board
+        self._clock = leader.clock
+        self._wall = leader.wall
+        is_alone = leader.alone and len(leader.consensus.status().voters) <= 1
+        self._leader_state = LeaderState(leader.clock, leader.rules.decide, alone=is_alone)
         self.resigned = False
-        self.rules = Rules()
-        self.run_key = ""
-        self.replaces_lost_replicas = False
-        self.membership: ConsensusMembership | None = None  # if the coordinators move
+        self._membership: ConsensusMembership | None = None  # if the coordinators move
+        if (cluster := leader.spec.cluster) is not None and cluster.coordinators:
+            self._membership = ConsensusMembership(leader.consensus, cluster.coordinators)
         self._commands: deque[_Command] = deque()
         self._wake = asyncio.Event()
         self._urgent = asyncio.Event()
-        self._woke_at = clock()
+        self._woke_at = leader.clock()
         self._rules_due_at = 0.0  # by time.monotonic(); news resets it
         self._replicas: object = None  # what the rules depend on in the consensus status
         self._published_at = self._published_to_workers_at = self._measured_at = float("-inf")
@@ -255,18 +225,22 @@ class _LeaderLoop:
 
     # ------------------------------------------------------------------------------------------------ the loop
 
-    async def begin(self, first: ClusterState, spec: JobSpec, started_at: float, led_at: float | None) -> ClusterState:
+    async def begin(self) -> ClusterState:
         """Commit a control state which records that this leader has taken over, and return that state.
 
-        It is derived from the last state in the Raft log. If the log is empty, it is derived from the state `first`.
+        It is derived from the last state in the Raft log. If the log is empty, it is derived from `Leader.first`.
         """
-        term = self._leadership.term
+        leader = self._leader
         known = self._leadership.document
-        cluster_state = first if known is None else codec.decode(ClusterState, known)
-        cluster_state = next_cluster_state.next_run(cluster_state, spec, started_at) or cluster_state
-        cluster_state = replace(cluster_state, run_key=self.run_key)
+        first = leader.first or next_cluster_state.initial_cluster_state(leader.spec, leader.started_at)
+        state = first if known is None else codec.decode(ClusterState, known)
+        state = next_cluster_state.next_run(state, leader.spec, leader.started_at) or state
+        state = replace(state, run_key="" if leader.identity is None else leader.identity.key)
         name = secrets.token_hex(4) if self._leader_state.alone else ""
-        return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name, led_at))
+        term = self._leadership.term
+        return await self._commit(
+            next_cluster_state.took_over(state, term, self._wall(), name, leader.elections.led_at)
+        )
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
@@ -309,7 +283,7 @@ class _LeaderLoop:
         """
         trains = self._state.view is not None and self._state.finished is None
         since = max(self._leader_state.heard_at, self._leader_state.observed.leading_since)
-        patience_s = self.patience_s + self._leader_state.slack_s
+        patience_s = self._patience_s + self._leader_state.slack_s
         return trains and not self.resigned and self._leader_state.now - since > patience_s
 
     async def _wait(self) -> None:
@@ -332,7 +306,7 @@ class _LeaderLoop:
     def _collect_statuses(self) -> None:
         consensus = self._consensus.status()
         known = {*self._leader_state.workers}
-        refused = () if self.replaces_lost_replicas or self.membership else consensus.refused
+        refused = () if self._leader.replaces_lost_replicas or self._membership else consensus.refused
         unheard = {*consensus.unheard} - {*consensus.learners}  # a learner may still be starting
         self._news |= self._leader_state.process_statuses(unheard, refused)
         replicas = consensus.voters, consensus.learners, consensus.unheard, consensus.refused
@@ -365,7 +339,7 @@ class _LeaderLoop:
 
         Raises ConfigurationError if the command is invalid.
         """
-        cluster_state = self.rules.command(self._state, name, args, self._wall())
+        cluster_state = self._leader.rules.command(self._state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
         if cluster_state.revision != self._state.revision:
@@ -379,8 +353,8 @@ class _LeaderLoop:
         Nothing happens in a job with a fixed set of coordinators.
         """
         leader_state = self._leader_state
-        if self.membership is not None and not self._state.status.final:
-            new = await self.membership.step(self._state, leader_state.observed, leader_state.now, self._wall())
+        if self._membership is not None and not self._state.status.final:
+            new = await self._membership.step(self._state, leader_state.observed, leader_state.now, self._wall())
             if new is not None:
                 await self._publish(leader_state.recorded(new, self._wall()))
                 self._rules_due_at = 0.0  # for the next change
@@ -391,7 +365,7 @@ class _LeaderLoop:
         This is done only in jobs where one agent runs all coordinators. All logs are then on the leader's own disk, so
         a missing log is really lost. On another host, its disk might merely be unmounted.
         """
-        for replica in self._consensus.status().refused if self.replaces_lost_replicas else ():
+        for replica in self._consensus.status().refused if self._leader.replaces_lost_replicas else ():
             try:
                 await self._execute("evict", {"coordinator": replica})
             except ConfigurationError as error:
@@ -440,7 +414,7 @@ class _LeaderLoop:
         self._news = False
         if to_workers:
             self._published_to_workers_at = now
-        progress = self.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
+        progress = self._leader.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
         progress = self._leader_state.timed(progress, self._consensus.status().id, self._wall())
         self._board.show(progress, to_workers=to_workers, to_hosts=to_hosts)
         self._measure(self._state, now)

@@ -39,6 +39,7 @@ from orch_runtime.local.priority import raise_priority, use_all_cores
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state, next_run
+from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
@@ -69,7 +70,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), options.id)
         job = _read(JobFile, options.job_file, "the job file")
         adopt(job.token, job.credentials)
-        folder = options.folder or options.job_file.parent / f"coordinator-{options.id}"
+        folder = options.job_file.parent / f"coordinator-{options.id}"
         logger.info("event=starting pid=%d priority=%s", os.getpid(), raise_priority(inherit=True))
         asyncio.run(serve(job, CoordinatorId(options.id), folder))
     except BaseExceptionGroup as group:
@@ -136,7 +137,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path, viewer: Viewer | 
         moves = job.spec.coordinators_move
         is_founder = me == job.founder
         uses_protocol = traits_of(job.spec.mode).uses_protocol
-        rules = None if uses_protocol else plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules")
+        rules = Rules() if uses_protocol else plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules")
         leader = Leader(
             consensus,
             job.spec,
@@ -334,7 +335,6 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m orch_runtime.coordinator.main", description=__doc__)
     parser.add_argument("--job-file", type=Path, required=True, help="the job's job.json")
     parser.add_argument("--id", required=True, help="the id of this coordinator, such as c0")
-    parser.add_argument("--folder", type=Path, help="where the replica keeps its log (default: beside job.json)")
     return parser.parse_args(argv)
 
 

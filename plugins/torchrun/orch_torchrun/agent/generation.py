@@ -4,7 +4,7 @@ import os
 import signal
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
@@ -24,33 +24,31 @@ from orch_torchrun.state import Generation, Member
 UNKILLABLE_AFTER = 3  # in units of `Settings.patience_s`, since SIGKILL; the grace period has usually passed before
 
 
+@dataclass(eq=False, repr=False)
 class LocalGeneration:
     """The ranks that one member runs in one generation."""
 
-    def __init__(
-        self,
-        host: Host,
-        generation: Generation,
-        member: Member,
-        fork_server: ForkClient | None,
-        journals: Journals,
-        history: WeightHistory,
-    ) -> None:
-        self._host = host
-        self._generation = generation
-        self._member = member
-        self._journals = journals
-        self._history = history
+    host: Host
+    generation: Generation
+    member: Member
+    fork_server: ForkClient | None
+    journals: Journals
+    history: WeightHistory
+
+    def __post_init__(self) -> None:
         self.group = ProcessGroup(
-            host.spawner,
-            fork_server,
+            self.host.spawner,
+            self.fork_server,
             started=self._started,
             exited=self._exited,
             failed=self._not_started,
             keeps_descendants=True,
         )
-        self._descendants = Descendants(host, self._gone)
-        ranks = [Rank(host, generation.worker(rank), rank, rank - member.first_rank) for rank in member.ranks]
+        self._descendants = Descendants(self.host, self._gone)
+        ranks = [
+            Rank(self.host, self.generation.worker(rank), rank, rank - self.member.first_rank)
+            for rank in self.member.ranks
+        ]
         self.ranks: Mapping[str, Rank] = {rank.worker: rank for rank in ranks}
         self.evidence: StartEvidence | None = None
         self._asked_at: float | None = None  # Unix time
@@ -119,12 +117,12 @@ class LocalGeneration:
 
     def start(self, common: Mapping[str, str], logs: LogFolder) -> None:
         """Start all ranks. `common` is the environment that they share."""
-        generation = self._generation
-        spec = self._host.job.spec
+        generation = self.generation
+        spec = self.host.job.spec
         stdin = {} if spec.cluster is not None and spec.cluster.backend else {0: 0}  # not a launcher's
         for rank in self.ranks.values():
             try:
-                variables = environment.of_rank(common, spec, generation, self._member, rank.local_rank)
+                variables = environment.of_rank(common, spec, generation, self.member, rank.local_rank)
             except ConfigurationError as error:
                 self._not_started(rank.worker, error)
                 return
@@ -140,7 +138,7 @@ class LocalGeneration:
                 world_size=generation.size,
                 is_first_local=rank.local_rank == 0,
                 counters=rank.counters_path,
-                journal=self._journals.open(rank.worker) or "",
+                journal=self.journals.open(rank.worker) or "",
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
                 mark=self._descendants.new_mark(rank.worker),
                 error_copy=rank.error_path,
@@ -148,18 +146,18 @@ class LocalGeneration:
                 inherited=generation.inherited,
             )
             if not order.executes:  # another program would pass them on to jobs that it starts
-                variables |= code_variables(self._host.folder.path, spec.code, spec)
+                variables |= code_variables(self.host.folder.path, spec.code, spec)
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)
 
     def refresh(self, passed_s: float) -> None:
         """Update the reports on the live processes, `passed_s` seconds after the previous update."""
-        limit_s = UNKILLABLE_AFTER * settings_of(self._host.job.spec).patience_s
+        limit_s = UNKILLABLE_AFTER * settings_of(self.host.job.spec).patience_s
         for rank in self.ranks.values():
             rank.refresh(passed_s)
             self._look_for_evidence(rank)
             if rank.child is not None and rank.is_running and (rank.killed_s or 0.0) >= limit_s:  # it hangs in a driver
-                self._host.supervisor.announce(f"SIGKILL has not ended {rank.worker} in {limit_s:g} s: it is given up")
+                self.host.supervisor.announce(f"SIGKILL has not ended {rank.worker} in {limit_s:g} s: it is given up")
                 self._ended(rank, -signal.SIGKILL, is_unkillable=True)
                 self._descendants.kill_those_of(rank.child)
 
@@ -188,7 +186,7 @@ class LocalGeneration:
         """Kill the processes and release their files. Idempotent."""
         self.kill()
         for rank in self.ranks.values():
-            self._journals.ended(rank.worker)
+            self.journals.ended(rank.worker)
             rank.close()
 
     def _ask(self) -> None:
@@ -203,19 +201,19 @@ class LocalGeneration:
 
     def _look_for_evidence(self, rank: Rank) -> None:
         if self.evidence is None and rank.local_rank == 0 and rank.report is not None and rank.report.steps:
-            self.evidence = self._history.evidence(self._generation.number, rank.counters())
+            self.evidence = self.history.evidence(self.generation.number, rank.counters())
 
     def _started(self, child: Child) -> None:
         self.ranks[child.name].started(child)
-        self._journals.began(WorkerId(child.name), child.pid)
-        self._host.supervisor.changed()
+        self.journals.began(WorkerId(child.name), child.pid)
+        self.host.supervisor.changed()
 
     def _not_started(self, name: str, error: ConfigurationError) -> None:
-        self._host.supervisor.failed(Failure(WorkerId(name), "configuration", str(error), exit_code=2), own=True)
-        self._host.supervisor.changed()
+        self.host.supervisor.failed(Failure(WorkerId(name), "configuration", str(error), exit_code=2), own=True)
+        self.host.supervisor.changed()
 
     def _exited(self, child: Child) -> None:
-        host = self._host
+        host = self.host
         rank = self.ranks[child.name]
         assert child.exit_code is not None
         if rank.is_running:  # and has not been given up
@@ -230,10 +228,10 @@ class LocalGeneration:
         rank.exited(code, self._asked_at, is_unkillable=is_unkillable)
         self._look_for_evidence(rank)
         if rank.local_rank == 0:
-            self._history.add(self._generation.number, rank.counters())
+            self.history.add(self.generation.number, rank.counters())
         rank.close()
-        self._journals.ended(rank.worker)
+        self.journals.ended(rank.worker)
 
     def _gone(self, child: Child) -> None:
-        self._host.pump.ended(child.name)  # not earlier: a descendant would die of SIGPIPE
-        self._host.supervisor.changed()
+        self.host.pump.ended(child.name)  # not earlier: a descendant would die of SIGPIPE
+        self.host.supervisor.changed()

@@ -25,6 +25,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
@@ -49,6 +50,7 @@ OnForked = Callable[[Child | None], None]
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class ForkClient:
     """The agent's client of the fork server, a process that imports torch once so that forked workers start quickly.
 
@@ -56,23 +58,15 @@ class ForkClient:
     waiting for the server's imports. `patience` is a factor that scales the timeouts for those imports and for a fork.
     """
 
-    def __init__(
-        self,
-        spawner: Spawner,
-        pump: LogPump,
-        log: Path,
-        program: Program,
-        environment: Mapping[str, str],
-        changed: Callable[[], None],
-        patience: float = 1.0,
-    ) -> None:
-        self._patience = patience
-        self._spawner = spawner
-        self._pump = pump
-        self._log = log
-        self._program = program
-        self._environment = environment
-        self.changed = changed
+    spawner: Spawner
+    pump: LogPump
+    log: Path
+    program: Program
+    environment: Mapping[str, str]
+    changed: Callable[[], None]
+    patience: float = 1.0
+
+    def __post_init__(self) -> None:
         self._child: Child | None = None
         self._control: socket.socket | None = None
         self._is_watched = False  # the event loop reports the server's messages and its exit
@@ -93,7 +87,7 @@ class ForkClient:
         child = self._child
         if child is None or not (child.alive or self._is_outdated) or self._ready_at is not None or self._failed_starts:
             return False
-        return now - self._worked_at < self._patience * WARMING_S
+        return now - self._worked_at < self.patience * WARMING_S
 
     def reconcile(self, now: float) -> float | None:
         """Start the fork server, the process from which workers are forked, if it is not running.
@@ -112,7 +106,7 @@ class ForkClient:
             assert self._child is not None
             if now < self._child.started_at + BUSY_S and proc.wants_cpu(self._child.pid):
                 self._worked_at = now
-            return self._worked_at + self._patience * WARMING_S
+            return self._worked_at + self.patience * WARMING_S
         return None
 
     def fork(
@@ -132,7 +126,7 @@ class ForkClient:
         try:
             # The request is in a file, because an environment can exceed the size limit of a socket message.
             with theirs, open(memory_file("order"), "wb") as request, contextlib.ExitStack() as stack:
-                order = {"program": list(program), "environment": self._spawner.marked(environment)}
+                order = {"program": list(program), "environment": self.spawner.marked(environment)}
                 request.write(json.dumps(order).encode())
                 request.flush()
                 folder = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)  # works even if it has been deleted
@@ -142,7 +136,7 @@ class ForkClient:
             ours.close()
             self._warn(f"the fork server cannot be asked: {error.strerror}")
             return None
-        slow_s = self._patience * SLOW_S
+        slow_s = self.patience * SLOW_S
         until = time.monotonic() + BUSY_S
 
         def forked(child: Child | None) -> None:
@@ -154,16 +148,15 @@ class ForkClient:
             pids = (fork, None if self._child is None else self._child.pid)
             return now < until and (now < self._forked_at + slow_s or any(pid and proc.wants_cpu(pid) for pid in pids))
 
-        return PendingFork(worker, ours, self._spawner, forked, self._warn, slow_s, is_busy)
+        return PendingFork(worker, ours, self.spawner, forked, self._warn, slow_s, is_busy)
 
     def restart(self, environment: Mapping[str, str]) -> None:
         """Restart the fork server with other environment variables. New workers wait until it is ready."""
-        self._environment = environment
+        self.environment = environment
         if self._child is not None:
-            now = time.monotonic()
             self._is_outdated = True
             self._ready_at = None
-            self._worked_at = now
+            self._worked_at = time.monotonic()
             self._disconnect()
             self._child.kill()
 
@@ -179,13 +172,13 @@ class ForkClient:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         try:
-            output = self._pump.open(NAME, self._log, shown=False)
+            output = self.pump.open(NAME, self.log, shown=False)
         except OSError:
             output = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
         try:
             with theirs:
-                program = self._program(os.getpid(), theirs.fileno())
-                child = self._spawner.spawn(NAME, program, self._environment, output, [theirs.fileno()])
+                program = self.program(os.getpid(), theirs.fileno())
+                child = self.spawner.spawn(NAME, program, self.environment, output, [theirs.fileno()])
         except ConfigurationError as error:
             ours.close()
             self._failed(str(error))
@@ -227,8 +220,8 @@ class ForkClient:
             logger.warning("event=nursery-says what=%r", message)
 
     def _ended(self, child: Child) -> None:
-        self._spawner.forget(child)
-        self._pump.ended(NAME)
+        self.spawner.forget(child)
+        self.pump.ended(NAME)
         self._disconnect()
         self._child = None
         steady = self._ready_at is not None and time.monotonic() - self._ready_at >= STEADY_S
@@ -272,51 +265,44 @@ class ForkClient:
             logger.warning("event=cold-start why=%r", why)
 
 
+@dataclass(eq=False, repr=False)
 class PendingFork:
-    """An unfinished request to the fork server for a new worker process. If it fails, no process is left behind."""
+    """An unfinished request to the fork server for a new worker process. If it fails, no process is left behind.
 
-    def __init__(
-        self,
-        worker: str,
-        channel: socket.socket,
-        spawner: Spawner,
-        on_forked: OnForked,
-        warn: Callable[[str], None],
-        slow_s: float,
-        is_busy: Callable[[int | None], bool] = lambda _: False,
-    ) -> None:
-        """Start waiting on the socket `channel` for the reply to a request to fork a worker.
+    The reply arrives on the socket `channel`. The request times out after `slow_s` seconds. The timeout is extended for
+    as long as the function `is_busy` returns True. That function receives the new process's PID, or None if the PID is
+    not known yet.
+    """
 
-        The request times out after `slow_s` seconds. The timeout is extended for as long as the function `is_busy`
-        returns True. That function receives the new process's PID, or None if the PID is not known yet.
-        """
-        self._slow_s = slow_s
-        self._is_busy = is_busy
-        self._worker = worker
-        self._channel = channel
-        self._spawner = spawner
-        self._on_forked = on_forked
-        self._warn = warn
+    worker: str
+    channel: socket.socket
+    spawner: Spawner
+    on_forked: OnForked
+    warn: Callable[[str], None]
+    slow_s: float
+    is_busy: Callable[[int | None], bool] = lambda _: False
+
+    def __post_init__(self) -> None:
         self._pid: int | None = None
         self._over = False
         loop = asyncio.get_running_loop()
-        loop.add_reader(channel, self._receive)
-        self._timer = loop.call_later(slow_s, self._check_progress)
+        loop.add_reader(self.channel, self._receive)
+        self._timer = loop.call_later(self.slow_s, self._check_progress)
 
     def cancel(self) -> None:
         """Abort this request for a forked worker, without calling the `on_forked` callback."""
-        self._on_forked = lambda _: None
+        self.on_forked = lambda _: None
         self._fail("")
 
     def _check_progress(self) -> None:
-        if self._is_busy(self._pid) or _is_readable(self._channel):
-            self._timer = asyncio.get_running_loop().call_later(self._slow_s, self._check_progress)
+        if self.is_busy(self._pid) or _is_readable(self.channel):
+            self._timer = asyncio.get_running_loop().call_later(self.slow_s, self._check_progress)
         else:
             self._fail("the fork server is slow")
 
     def _receive(self) -> None:
         try:
-            word, _, rest = self._channel.recv(MESSAGE_SIZE).decode(errors="replace").partition(" ")
+            word, _, rest = self.channel.recv(MESSAGE_SIZE).decode(errors="replace").partition(" ")
         except BlockingIOError:
             return
         except OSError:
@@ -336,27 +322,25 @@ class PendingFork:
     def _go(self) -> None:
         assert self._pid is not None
         try:
-            child = self._spawner.adopt(self._worker, self._pid)
+            child = self.spawner.adopt(self.worker, self._pid)
         except OSError:
             self._pid = None
             self._fail("the fork is not a child of the agent")
             return
-        try:
-            self._channel.send(b"go")
-        except OSError:
-            pass  # it has died meanwhile, which is detected like any other exit
+        with contextlib.suppress(OSError):  # it has died meanwhile, which is detected like any other exit
+            self.channel.send(b"go")
         self._end()
-        self._on_forked(child)
+        self.on_forked(child)
 
     def _fail(self, why: str) -> None:
         if self._over:
             return
         self._end()
         if why:
-            self._warn(why)
+            self.warn(why)
         if self._pid is not None:
             self._kill_and_reap(self._pid)
-        self._on_forked(None)
+        self.on_forked(None)
 
     def _kill_and_reap(self, pid: int) -> None:
         """Kill and reap the process `pid`, which was forked for a worker whose start has failed.
@@ -364,17 +348,17 @@ class PendingFork:
         The process has not run the user's script: it is either dead already or still waiting for permission to begin.
         """
         try:
-            child = self._spawner.adopt(self._worker, pid)
+            child = self.spawner.adopt(self.worker, pid)
         except OSError:
             return
         child.signal(signal.SIGKILL)
-        child.watch(self._spawner.forget)
+        child.watch(self.spawner.forget)
 
     def _end(self) -> None:
         self._over = True
         self._timer.cancel()
-        asyncio.get_running_loop().remove_reader(self._channel)
-        _drain_and_close(self._channel)
+        asyncio.get_running_loop().remove_reader(self.channel)
+        _drain_and_close(self.channel)
 
 
 def _is_readable(channel: socket.socket) -> bool:

@@ -4,7 +4,7 @@ import logging
 import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent.spawn.fork_client import ForkClient, PendingFork
@@ -38,6 +38,7 @@ class World:
         }
 
 
+@dataclass(eq=False, repr=False)
 class ProcessGroup:
     """A set of child processes that are started one by one and stopped together. Use it only on the event loop.
 
@@ -48,22 +49,15 @@ class ProcessGroup:
     child exits. If `keeps_descendants` is true, the caller must kill them itself and then call :meth:`Spawner.forget`.
     """
 
-    def __init__(
-        self,
-        spawner: Spawner,
-        fork_server: ForkClient | None,
-        *,
-        started: Callable[[Child], None],
-        exited: Callable[[Child], None],
-        failed: Callable[[str, ConfigurationError], None],
-        keeps_descendants: bool = False,
-    ) -> None:
-        self._spawner = spawner
-        self._fork_server = fork_server
-        self._keeps_descendants = keeps_descendants
-        self._on_start = started
-        self._on_exit = exited
-        self._on_failure = failed
+    spawner: Spawner
+    fork_server: ForkClient | None
+    _: KW_ONLY
+    started: Callable[[Child], None]
+    exited: Callable[[Child], None]
+    failed: Callable[[str, ConfigurationError], None]
+    keeps_descendants: bool = False
+
+    def __post_init__(self) -> None:
         self._forks: dict[str, tuple[PendingFork, int]] = {}  # with the descriptor for the output
         self._children: dict[str, Child] = {}
         self._kill_at: float | None = None
@@ -88,17 +82,17 @@ class ProcessGroup:
         def on_forked(child: Child | None) -> None:
             self._forks.pop(name, None)
             try:
-                child = self._children[name] = child or self._spawner.spawn(name, program, environment, output)
+                child = self._children[name] = child or self.spawner.spawn(name, program, environment, output)
             except ConfigurationError as error:
-                self._on_failure(name, error)
+                self.failed(name, error)
                 return
             finally:
                 os.close(output)
-            child.watch(self._exited, kills_group=not self._keeps_descendants)
+            child.watch(self._exited, kills_group=not self.keeps_descendants)
             logger.info("event=process-started name=%s pid=%d", name, child.pid)
-            self._on_start(child)
+            self.started(child)
 
-        server = self._fork_server
+        server = self.fork_server
         if server is None or (pending := server.fork(name, program, environment, output, on_forked)) is None:
             on_forked(None)
         else:
@@ -135,8 +129,8 @@ class ProcessGroup:
             os.close(output)
 
     def _exited(self, child: Child) -> None:
-        if not self._keeps_descendants:
-            self._spawner.forget(child)
+        if not self.keeps_descendants:
+            self.spawner.forget(child)
         del self._children[child.name]
         logger.info("event=process-ended name=%s exit_code=%s", child.name, child.exit_code)
-        self._on_exit(child)
+        self.exited(child)
