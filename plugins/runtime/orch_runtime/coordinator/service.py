@@ -118,7 +118,11 @@ class Service(control_pb2_grpc.CoordinatorServicer):
     @property
     def cluster_state(self) -> ClusterState | None:
         """The newest cluster state that this replica knows to be committed, or None."""
-        return self._board.cluster_state if self._board.term is not None else self._committed()
+        if self._board.term is not None:
+            return self._board.cluster_state
+        if self._read_newest is None and self._newest is not None:
+            self._read_newest = codec.decode(ClusterState, self._newest.document)
+        return self._read_newest
 
     async def Inspect(self, request: pb.InspectRequest, context: Context) -> pb.InspectReply:  # noqa: N802
         await self._authenticate(context)
@@ -237,11 +241,6 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         if status.leader in (None, status.id):
             return ""
         return next((row.address for row in coordinators(self._job, self.cluster_state) if row.id == status.leader), "")
-
-    def _committed(self) -> ClusterState | None:
-        if self._read_newest is None and self._newest is not None:
-            self._read_newest = codec.decode(ClusterState, self._newest.document)
-        return self._read_newest
 
 
 class StackRelay:

@@ -8,7 +8,6 @@ Updates alternate between two regions of the file, and each has a counter and a 
 the middle of a write, the reader gets the previous update.
 """
 
-import json
 import logging
 import os
 import zlib
@@ -99,8 +98,8 @@ def _notes(path: Path) -> Iterator[CrashNote | None]:
     records = [record for at in (0, SLOT_BYTES) if (record := _record(data[at : at + SLOT_BYTES])) is not None]
     for _, text in sorted(records, reverse=True):
         try:
-            yield None if json.loads(text) is None else decode(CrashNote, text)
-        except MalformedMessage, ValueError:
+            yield None if text == b"null" else decode(CrashNote, text)
+        except MalformedMessage:
             yield None
 
 

@@ -48,12 +48,8 @@ class Lifeline:
         """Create the mutex in new shared memory. Raises OSError."""
         self._shared = SharedMemory("orch-lifeline", _SIZE)
         self._memory = self._shared.memory
+        self.path = self._shared.path  # the worker passes it to `hold`
         _make(self._memory)
-
-    @property
-    def path(self) -> str:
-        """The path of the shared memory with the mutex. The worker passes it to :func:`hold`."""
-        return self._shared.path
 
     @property
     def held(self) -> bool:

@@ -29,11 +29,9 @@ def reset_priority() -> None:
 
     Threads that move large amounts of data call this, because they may have inherited a high priority.
     """
-    try:
+    with suppress(OSError):  # not permitted here: it works anyway, but other threads wait longer for a core
         os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
-    except OSError:
-        pass  # not permitted here: it works anyway, but other threads wait longer for a core
 
 
 def feed_links() -> None:
@@ -54,17 +52,13 @@ def raise_priority(*, inherit: bool) -> str:
     priority: "fifo:10", "nice:-10" or "normal".
     """
     policy = os.SCHED_FIFO | (0 if inherit else os.SCHED_RESET_ON_FORK)
-    try:
+    with suppress(OSError):
         os.sched_setscheduler(0, policy, os.sched_param(FIFO_PRIORITY))
-    except OSError:
-        pass
-    else:
         return f"fifo:{FIFO_PRIORITY}"
-    try:
+    with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, NICE)  # 0: the calling thread, and those that it starts
-    except OSError:
-        return "normal"
-    return f"nice:{NICE}"
+        return f"nice:{NICE}"
+    return "normal"
 
 
 def lower_priority() -> None:
@@ -73,10 +67,8 @@ def lower_priority() -> None:
     A thread that holds the GIL also blocks the event loop. At ordinary priority it could wait for a core while it holds
     the GIL, and the loop would wait with it.
     """
-    try:
+    with suppress(OSError):  # not permitted: then the loop has an ordinary priority, too
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(os.sched_get_priority_min(os.SCHED_FIFO)))
-    except OSError:
-        pass  # not permitted: then the loop has an ordinary priority, too
 
 
 @contextmanager

@@ -93,10 +93,8 @@ def own_files() -> dict[int, str]:
     """Map each open file descriptor of this process to its target, such as a path or "socket:[123]"."""
     targets = {}
     for name in os.listdir("/proc/self/fd"):
-        try:
+        with contextlib.suppress(OSError):  # the descriptor with which the folder was read
             targets[int(name)] = os.readlink(f"/proc/self/fd/{name}")
-        except OSError:
-            pass  # the descriptor with which the folder was read
     return targets
 
 

@@ -44,17 +44,15 @@ class Backup:
         try:
             status = os.lstat(self.path)
         except OSError:
-            return self._existing(self.link, self.copy)
+            return next(filter(os.path.lexists, (self.link, self.copy)), "")
         if self.clash is Clash.DISCARD or (status.st_size, status.st_mtime_ns) == (self.size, self.changed_ns):
             return None
         if os.path.lexists(self.link) and not os.path.samestat(status, os.lstat(self.link)):
             return self.link
         has_grown = self.clash is Clash.CONTINUE and status.st_size >= self.size
-        return self._existing(self.copy) or (None if has_grown else "")
-
-    @staticmethod
-    def _existing(*files: str) -> str:
-        return next(filter(os.path.lexists, files), "")
+        if os.path.lexists(self.copy):
+            return self.copy
+        return None if has_grown else ""
 
 
 class SubprocessBackups:

@@ -86,9 +86,8 @@ class Rank:
     def started(self, child: Child) -> None:
         spec = self._host.job.spec
         folder = self._host.folder.path
-        report = RankReport(self.rank, child.pid, time.time())
         self.child = child
-        self.report = report
+        self.report = RankReport(self.rank, child.pid, time.time())
         self._probe = StallProbe(child, folder, self.worker, settings_of(spec).patience_s, spec.step_timeout_s)
 
     def counters(self) -> Sequence[float]:

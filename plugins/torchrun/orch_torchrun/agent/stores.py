@@ -8,9 +8,8 @@ import os
 from collections.abc import Mapping
 
 from orch_core.contracts.cluster_state import Failure
-from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_runtime.api.agent import Child, ForkClient, Host, ProcessGroup
+from orch_runtime.api.agent import ForkClient, Host, ProcessGroup
 from orch_runtime.api.host import ExitReport
 from orch_torchrun.agent import environment
 from orch_torchrun.process.orders import Order, StoreOrder
@@ -84,7 +83,7 @@ class Stores:
         )
         self._spare.start(NAME, environment.PROCESS, environment.with_order(self._variables, NAME, order), output)
 
-    def _changed(self, *_: Child | str | ConfigurationError) -> None:
+    def _changed(self, *_: object) -> None:
         self._host.supervisor.changed()
 
     def _forget_spare(self) -> None:

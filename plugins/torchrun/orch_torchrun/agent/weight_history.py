@@ -2,6 +2,7 @@
 
 from array import array
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from orch_torchrun import step_counters as counters
@@ -53,10 +54,8 @@ class WeightHistory:
 def _steps_with(record: _Record, fingerprint: float) -> list[int]:
     steps = [0] if record.first and record.initial == fingerprint else []
     at = 0
-    try:
+    with suppress(ValueError):  # there is no further match
         while len(steps) < MATCHES_KEPT:
             at = record.values.index(fingerprint, at) + 1
             steps.append(record.first + at - 1)
-    except ValueError:
-        pass  # there is no further match
     return steps

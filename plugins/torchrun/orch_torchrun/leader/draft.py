@@ -5,7 +5,7 @@ from enum import Enum, auto
 from typing import Any
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_runtime.api.rules import LOST_S, SILENCE_S, Observed, ProcessState
@@ -68,6 +68,11 @@ class Draft:
         self.tell(EventKind.CHECKPOINT_WARNING, f"WARNING: {text}")
         if text not in self.cluster.warnings:
             self.change_cluster(warnings=(*self.cluster.warnings, text)[-WARNINGS_KEPT:])
+
+    def fail(self, kind: str, message: str, *, exit_code: int) -> None:
+        """Fail the job in the name of rank 0, unless it has failed already."""
+        failure = Failure(self.generation.worker(0), kind, message, exit_code=exit_code, at=self.wall)
+        self.change_cluster(failure=self.cluster.failure or failure)
 
     def result(self) -> ClusterState:
         """Return the cluster state with all changes."""

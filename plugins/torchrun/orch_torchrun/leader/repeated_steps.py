@@ -10,7 +10,7 @@ are those of no earlier step.
 
 from collections.abc import Sequence
 
-from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Failure, Recovery
+from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Recovery
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_torchrun.leader.draft import Draft
@@ -84,11 +84,8 @@ def _protect_results(draft: Draft, evidence: StartEvidence | None, step: int | N
     draft.change_generation(steps_behind=furthest - start)
     match = draft.state.match
     if step == start and match is not None and match.written_at > (draft.cluster.first_step_at or draft.wall):
-        message = (
-            f"the restarted script has begun from scratch, not from {match.path}: {scratch_advice(draft.settings)}"
-        )
-        failure = Failure(draft.generation.worker(0), "configuration", message, exit_code=2, at=draft.wall)
-        draft.change_cluster(failure=draft.cluster.failure or failure)
+        message = f"the restarted script has begun from scratch, not from {match.path}"
+        draft.fail("configuration", f"{message}: {scratch_advice(draft.settings)}", exit_code=2)
 
 
 def _warn_of_resize(draft: Draft) -> None:

@@ -5,7 +5,6 @@ A save needs no leader, because a preemption may take the coordinators along: se
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import name_of
 from orch_torchrun.leader.draft import Draft, Presence
@@ -30,11 +29,11 @@ def record(draft: Draft) -> None:
         draft.warn(text)
     hosts = range(draft.settings.min_hosts, draft.cluster.wanted // draft.settings.processes + 1)
     if new.refusal:
-        _fail(draft, "configuration", new.refusal, exit_code=2)
+        draft.fail("configuration", new.refusal, exit_code=2)
     elif not any(map(draft.state.allows, [generation.size, *(count * draft.settings.processes for count in hosts)])):
         sizes = ", ".join(map(str, new.sizes))
         message = f"--autosave keeps the global batch, so the number of ranks must be one of {sizes}"
-        _fail(draft, "configuration", f"{message}: change --nnodes or --nproc-per-node", exit_code=2)
+        draft.fail("configuration", f"{message}: change --nnodes or --nproc-per-node", exit_code=2)
 
 
 def watch_end(draft: Draft) -> None:
@@ -70,7 +69,7 @@ def report_unsaved(draft: Draft) -> None:
     text = f"the script has ended with {_unsaved(unsaved)}: {saves.last_error or why}"
     draft.tell(EventKind.CHECKPOINT_FAILED, text, cause="unwritten")
     if draft.cluster.stop:
-        _fail(draft, "checkpoint", text, exit_code=1)
+        draft.fail("checkpoint", text, exit_code=1)
 
 
 def count_unsaved(draft: Draft) -> None:
@@ -89,10 +88,10 @@ def check_result(draft: Draft) -> bool:
     saves = draft.generation.saves
     unsaved = draft.state.unsaved_steps
     if saves.unsaved_result:
-        _fail(draft, "checkpoint", f"the result of train() is not saved: {saves.unsaved_result}", exit_code=1)
+        draft.fail("checkpoint", f"the result of train() is not saved: {saves.unsaved_result}", exit_code=1)
     elif unsaved:
         why = "it was stopped before it could save" if draft.generation.needed else "the script has left train() midway"
-        _fail(draft, "checkpoint", f"the job has ended with {_unsaved(unsaved)}: {why}", exit_code=1)
+        draft.fail("checkpoint", f"the job has ended with {_unsaved(unsaved)}: {why}", exit_code=1)
     return not (saves.unsaved_result or unsaved)
 
 
@@ -138,8 +137,3 @@ def _record_attempt(draft: Draft, old: SaveReport, new: SaveReport) -> None:
         )
     else:
         draft.change_cluster(saved=max(cluster.saved, new.request))
-
-
-def _fail(draft: Draft, kind: str, message: str, *, exit_code: int) -> None:
-    failure = Failure(draft.generation.worker(0), kind, message, exit_code=exit_code, at=draft.wall)
-    draft.change_cluster(failure=draft.cluster.failure or failure)

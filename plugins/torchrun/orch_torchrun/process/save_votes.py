@@ -113,10 +113,8 @@ class SaveVotes:
         elif vote == SaveVote.RESIZE and self._failures and not is_due:
             vote = SaveVote.TRAIN
         vote, request = self.reduce([max(vote, int(is_due)), int(self._shared[counters.SAVE_REQUEST])], "MAX")
-        result = SaveVote(vote)
-        newest_request = max(self._request, request)
-        self._result = result
-        self._request = newest_request
+        self._result = SaveVote(vote)
+        self._request = max(self._request, request)
         saves = self._result is not SaveVote.TRAIN or self._request > self.report.request
         self._began_at = (self._began_at or time.time()) if saves else None
         return saves

@@ -65,13 +65,10 @@ class LeaderlessWatch:
         if is_led or progress is None:
             self._outage = None
         elif processes and now >= self._due_at:
-            outage = self._outage or (time.time(), StepClock())
-            never = float("inf")
-            self._outage = outage
-            self._due_at = never
-            self._in_background(
-                self._report, *self._outage, [process.worker for process in processes if not process.ended], progress
-            )
+            self._outage = self._outage or (time.time(), StepClock())
+            self._due_at = float("inf")
+            living = [process.worker for process in processes if not process.ended]
+            self._in_background(self._report, *self._outage, living, progress)
 
     def _report(self, since: float, clock: StepClock, workers: Sequence[WorkerId], last: Progress) -> None:
         due_at = time.monotonic() + EVERY_S

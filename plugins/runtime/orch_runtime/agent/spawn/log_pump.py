@@ -89,9 +89,8 @@ class Lines:
         """
         body, returned, new = data.rpartition(b"\r")
         if returned and new:
-            skipped = max(0, len(new) - LINE_LIMIT)
             self.tail = new[:LINE_LIMIT]
-            self.skipped = skipped
+            self.skipped = max(0, len(new) - LINE_LIMIT)
             return
         if returned:
             self._extend(body)
@@ -106,12 +105,11 @@ class Lines:
         self.tail += data[:room]
 
     def _take(self, now: float) -> str:
-        tail = self.tail
-        skipped = self.skipped
+        text = _line(self.tail, self.skipped)
         self.tail = b""
         self.skipped = 0
         self.shown_at = now
-        return _line(tail, skipped)
+        return text
 
 
 def _block(lines: list[bytes]) -> str:
@@ -185,10 +183,10 @@ class LogPump:
     time.
     """
 
-    def __init__(self, show: Show, warn: Callable[[str], None], on_full: Callable[[], None] | None = None) -> None:
+    def __init__(self, show: Show, warn: Callable[[str], None]) -> None:
         self._show = show
         self._warn = warn
-        self.on_full = on_full
+        self.on_full: Callable[[], None] | None = None
         self._warned = False
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -217,10 +215,8 @@ class LogPump:
             except OSError as error:
                 self._report(worker, error, is_copy=target != path)
         os.set_blocking(read, False)
-        try:
+        with suppress(OSError):  # the user's limit on pipe memory is reached; the default size works too
             fcntl.fcntl(write, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
-        except OSError:
-            pass  # the user's limit on pipe memory is reached; the default size works too
         with self._lock:
             self._coming.append(_Source(worker, read, tuple(files), Redactor(known_secrets.current()), shown))
         self._poke()
@@ -245,10 +241,8 @@ class LogPump:
 
     def _poke(self) -> None:
         if self._wake_write >= 0:
-            try:
+            with suppress(BlockingIOError, BrokenPipeError):  # the thread is already awake, or has exited
                 os.write(self._wake_write, b"x")
-            except BlockingIOError, BrokenPipeError:
-                pass  # the thread is already awake, or has exited
 
     def _run(self) -> None:
         lower_priority()

@@ -31,8 +31,8 @@ PAUSE_S = 0.05
 
 
 def main() -> None:
-    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
-        signal.signal(getattr(signal, name), signal.SIG_IGN)
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
     for number in user_signals.NUMBERS:
         signal.signal(number, _report_signal)
     os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
@@ -41,7 +41,8 @@ def main() -> None:
     clean = 0
     while clean < 2 and time.monotonic() < until:
         for group in groups:
-            _kill_group(group)
+            with suppress(OSError):
+                os.killpg(group, signal.SIGKILL)
         clean = 0 if sweep(sys.argv[1]) else clean + 1
         time.sleep(PAUSE_S)
 
@@ -120,13 +121,6 @@ def _kill(pid: int, folder: str, worker: str) -> bool:
     finally:
         if handle is not None:
             os.close(handle)
-
-
-def _kill_group(group: int) -> None:
-    try:
-        os.killpg(group, signal.SIGKILL)
-    except OSError:
-        pass
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from orch_core import cgroups
@@ -63,10 +64,8 @@ class Child:
         Nothing is sent once the child is reaped, because its PID may then be reused.
         """
         if self.alive:
-            try:
+            with suppress(OSError):
                 os.kill(self.pid, number)
-            except OSError:
-                pass
 
     def signal_group(self, number: int) -> None:
         """Send the signal `number` to the child process and its whole process group.
@@ -112,10 +111,8 @@ def _call_at_end(pid: int, ended: Callable[[], None]) -> None:
 
 def _await_end(pid: int, loop: asyncio.AbstractEventLoop, ended: Callable[[], None]) -> None:
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-    try:
+    with suppress(RuntimeError):  # the loop is closed, so the result is no longer needed
         loop.call_soon_threadsafe(ended)
-    except RuntimeError:
-        pass  # the loop is closed, so the result is no longer needed
 
 
 class Spawner:
@@ -225,10 +222,8 @@ class Spawner:
         if process is None or process.stdin is None or process.stdout is None:
             return
         process.stdout.close()
-        try:
+        with suppress(OSError):
             process.stdin.close()
-        except OSError:
-            pass
         try:
             process.wait(GUARDIAN_S)
         except subprocess.TimeoutExpired:
