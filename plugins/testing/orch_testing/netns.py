@@ -47,7 +47,6 @@ from orch_runtime.api.host import checked_syscall, pidfd_open, pidfd_send_signal
 from orch_testing.die_with_parent import end_with_parent
 from orch_testing.packet_relay import Conditions, PacketRelay
 
-_CLONE_NEWNET = 0x40000000
 _SIOCGIFFLAGS = 0x8913
 _IFF_RUNNING = 0x40
 _TUNSETIFF = 0x400454CA
@@ -85,26 +84,53 @@ def enter(path: str) -> None:
     """Move the calling thread into the network namespace at `path`. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        checked_syscall(_libc.setns(descriptor, _CLONE_NEWNET))
+        checked_syscall(_libc.setns(descriptor, os.CLONE_NEWNET))
     finally:
         os.close(descriptor)
 
 
-class Host:
+class _Namespace:
+    """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
+
+    def __init__(self) -> None:
+        self._descriptor = _in_thread(lambda: checked_syscall(_libc.unshare(os.CLONE_NEWNET)), _this)
+        self._closed = False
+
+    @property
+    def path(self) -> str:
+        """The path of the namespace, for `nsenter --net=PATH` and `ip link ... netns PATH`."""
+        return f"/proc/{os.getpid()}/fd/{self._descriptor}"
+
+    def call[T](self, function: Callable[[], T]) -> T:
+        """Call `function` in a thread in this namespace and return its result. Sockets that it creates stay here."""
+        return _in_thread(lambda: checked_syscall(_libc.setns(self._descriptor, os.CLONE_NEWNET)), function)
+
+    def pids(self) -> list[int]:
+        """Return the pids of all processes in this namespace, however they were started."""
+        own = os.fstat(self._descriptor).st_ino
+        return [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit() and _inode(path) == own]
+
+    def close(self) -> None:
+        """Kill all processes in the namespace, including any that start meanwhile, wait for them, and release it."""
+        if self._closed:
+            return
+        self._closed = True
+        while pids := self.pids():
+            for pid in pids:
+                _kill(pid)
+        os.close(self._descriptor)
+
+
+class Host(_Namespace):
     """A simulated host: a network namespace with its own loopback and an `eth0` with an IPv4 and an IPv6 address."""
 
     def __init__(self, name: str, number: int) -> None:
+        super().__init__()
         self.name = name
         self.address = f"10.77.0.{number}"
         self.address6 = f"fd77::{number:x}"
         self.mac = f"02:00:00:00:00:{number:02x}"
-        self._namespace = _Namespace()
         self._started: list[subprocess.Popen[Any]] = []
-
-    @property
-    def path(self) -> str:
-        """The path of the host's namespace, for `nsenter --net=PATH` and `ip link ... netns PATH`."""
-        return self._namespace.path
 
     def popen(self, argv: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Start a program on this host, like `subprocess.Popen`.
@@ -115,19 +141,11 @@ class Host:
         self._started.append(subprocess.Popen(command, preexec_fn=end_with_parent, **options))
         return self._started[-1]
 
-    def call[T](self, function: Callable[[], T]) -> T:
-        """Call `function` in a thread on this host and return its result. Sockets that it creates stay on this host."""
-        return self._namespace.call(function)
-
-    def pids(self) -> list[int]:
-        """Return the pids of all processes on this host, however they were started."""
-        return self._namespace.pids()
-
     def close(self) -> None:
         for process in self._started:
             process.kill()  # it may not even be on the host yet
             process.wait()
-        self._namespace.close()
+        super().close()
 
 
 class Hosts:
@@ -223,8 +241,8 @@ class Hosts:
             self._start_relay()
         else:
             bridge_devices = self._build_bridge()
-        _configure([(host._namespace, [*_interfaces(host), *self._neighbours(host)]) for host in self])
-        _await_carriers([*((host._namespace, "eth0") for host in self), *bridge_devices])
+        _configure([(host, [*_interfaces(host), *self._neighbours(host)]) for host in self])
+        _await_carriers([*((host, "eth0") for host in self), *bridge_devices])
 
     def _build_bridge(self) -> list[tuple[_Namespace, str]]:
         """Give each host an `eth0` on a new bridge, and return the devices on the bridge's side."""
@@ -237,7 +255,7 @@ class Hosts:
         with ExitStack() as opened:  # the relay has its own descriptors
             devices = {host.mac: opened.enter_context(host.call(_open_tap)).fileno() for host in self}
             self._relay = PacketRelay(devices)
-        _configure([(host._namespace, [f"link set dev eth0 address {host.mac} txqueuelen 10000"]) for host in self])
+        _configure([(host, [f"link set dev eth0 address {host.mac} txqueuelen 10000"]) for host in self])
         self._apply(self._conditions)
 
     def _apply(self, conditions: Conditions) -> None:
@@ -255,37 +273,8 @@ class Hosts:
             other = self._hosts[receiver]
             mac = _NOBODY if (sender, receiver) in cut else other.mac
             changes.setdefault(sender, []).extend(_neighbour(other, mac))
-        _configure([(self._hosts[name]._namespace, lines) for name, lines in changes.items()])
+        _configure([(self._hosts[name], lines) for name, lines in changes.items()])
         self._cut = cut
-
-
-class _Namespace:
-    """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
-
-    def __init__(self) -> None:
-        self._descriptor = _in_thread(lambda: checked_syscall(_libc.unshare(_CLONE_NEWNET)), _this)
-        self._closed = False
-
-    @property
-    def path(self) -> str:
-        return f"/proc/{os.getpid()}/fd/{self._descriptor}"
-
-    def call[T](self, function: Callable[[], T]) -> T:
-        return _in_thread(lambda: checked_syscall(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
-
-    def pids(self) -> list[int]:
-        own = os.fstat(self._descriptor).st_ino
-        return [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit() and _inode(path) == own]
-
-    def close(self) -> None:
-        """Kill all processes in the namespace, including any that start meanwhile, wait for them, and release it."""
-        if self._closed:
-            return
-        self._closed = True
-        while pids := self.pids():
-            for pid in pids:
-                _kill(pid)
-        os.close(self._descriptor)
 
 
 def _await_carriers(devices: Iterable[tuple[_Namespace, str]]) -> None:
@@ -365,13 +354,9 @@ def _in_thread[T](enter: Callable[[], object], function: Callable[[], T]) -> T:
 
     A namespace is a property of a thread, so the caller never has to switch back.
     """
-
-    def run() -> T:
-        enter()
-        return function()
-
     with ThreadPoolExecutor(1, thread_name_prefix="orch-netns") as thread:
-        return thread.submit(run).result()
+        thread.submit(enter).result()
+        return thread.submit(function).result()
 
 
 def _this() -> int:
