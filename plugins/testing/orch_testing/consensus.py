@@ -23,7 +23,7 @@ import contextlib
 import secrets
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -670,7 +670,7 @@ async def _retry(change: Callable[[], Awaitable[None]]) -> None:
 
 
 async def _newest(consensus: Consensus) -> Committed:
-    async for committed in _closing(consensus.watch()):
+    async for committed in consensus.watch():
         return committed
     raise AssertionError("watch ended")
 
@@ -678,7 +678,7 @@ async def _newest(consensus: Consensus) -> Committed:
 async def _until(consensus: Consensus, document: bytes) -> list[Committed]:
     """Watch `consensus` until `document` is committed, and return all commits seen, including that one."""
     seen = []
-    async for committed in _closing(consensus.watch()):
+    async for committed in consensus.watch():
         seen.append(committed)
         if committed.document == document:
             return seen
@@ -686,17 +686,7 @@ async def _until(consensus: Consensus, document: bytes) -> list[Committed]:
 
 
 async def _collect(consensus: Consensus) -> list[Committed]:
-    return [committed async for committed in _closing(consensus.watch())]
-
-
-async def _closing(watch: AsyncIterator[Committed]) -> AsyncIterator[Committed]:
-    try:
-        async for committed in watch:
-            yield committed
-    finally:
-        close = getattr(watch, "aclose", None)
-        if close is not None:
-            await close()
+    return [committed async for committed in consensus.watch()]
 
 
 async def _commit_for_ever(leadership: Leadership) -> None:
