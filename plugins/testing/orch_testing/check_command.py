@@ -3,7 +3,6 @@
 The checks run in a subprocess, so this process never imports torch, and survives a plugin that hangs or crashes.
 """
 
-import contextlib
 import importlib.util
 import json
 import secrets
@@ -11,7 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 
 import click
@@ -22,7 +21,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.extras import install_command
 from orch_runtime.api.cli import sync_options
 from orch_testing.check_report import Report
-from orch_testing.check_runner import Message, Request
+from orch_testing.check_runner import Request
 
 NAMED_KINDS = ("sync", "consensus", "telemetry")  # a checkpoint store is given by its URL
 NEED_PYTEST = ("consensus", "checkpoint")  # their conformance suites import it
@@ -95,42 +94,29 @@ def _options(kind: str, given: Mapping[str, tuple[str, ...]]) -> dict[str, str]:
 
 def _check(kind: str, request: Request, report: Report) -> None:
     match kind:
-        case "sync":
-            _run(report, "sync_runner", request.target, json.dumps(request.options), str(request.limit_s))
+        case "checkpoint":
+            _check_store(replace(request, prefix=f"orch-check-{secrets.token_hex(8)}"), report)
         case "consensus":
             with tempfile.TemporaryDirectory(prefix="orch-check-", ignore_cleanup_errors=True) as folder:
-                _run(report, "consensus_runner", _encode(replace(request, prefix=folder)))
-        case "telemetry":
-            _run(report, "telemetry_runner", _encode(request))
+                _run(report, "consensus_runner", replace(request, prefix=folder))
         case _:
-            _check_store(replace(request, prefix=f"orch-check-{secrets.token_hex(8)}"), report)
+            _run(report, f"{kind}_runner", request)
 
 
 def _check_store(request: Request, report: Report) -> None:
     """Check a store, and delete what the checks have written, however they end."""
     report.take({"note": f"the checks write only to keys that begin with {request.prefix}/"})
     try:
-        _run(report, "checkpoint_runner", _encode(request))
+        _run(report, "checkpoint_runner", request)
     except KeyboardInterrupt:
-        _run(report, "checkpoint_cleanup", _encode(request))
+        _run(report, "checkpoint_cleanup", request)
         raise
-    _run(report, "checkpoint_cleanup", _encode(request))
+    _run(report, "checkpoint_cleanup", request)
 
 
-def _encode(request: Request) -> str:
-    return json.dumps(asdict(request))
-
-
-def _run(report: Report, module: str, *arguments: str) -> None:
-    """Run a module of this package as a program, and pass its messages to `report`."""
-    with contextlib.closing(_messages(f"orch_testing.{module}", *arguments)) as messages:
-        for message in messages:
-            report.take(message)
-
-
-def _messages(module: str, *arguments: str) -> Generator[Message]:
-    """Yield the JSON messages of a subprocess, which never outlives the generator."""
-    program = [sys.executable, "-P", "-m", module, *arguments]
+def _run(report: Report, module: str, request: Request) -> None:
+    """Run a module of this package as a program, which never outlives the call, and pass its messages to `report`."""
+    program = [sys.executable, "-P", "-m", f"orch_testing.{module}", json.dumps(asdict(request))]
     done = False
     # A separate process group keeps Ctrl-C from reaching the subprocess.
     with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:
@@ -138,10 +124,11 @@ def _messages(module: str, *arguments: str) -> Generator[Message]:
         try:
             for message in map(json.loads, process.stdout):
                 done |= "done" in message
-                yield message
+                report.take(message)
         except BaseException:
             process.kill()
             raise
     if not done:
         code = process.returncode
-        yield {"died": f"exit code {code}" if code >= 0 else f"killed by signal {-code} ({signal.Signals(-code).name})"}
+        how = f"exit code {code}" if code >= 0 else f"killed by signal {-code} ({signal.Signals(-code).name})"
+        report.take({"died": how})

@@ -1,33 +1,39 @@
-"""The common part of the programs that check consensus, checkpoint and telemetry plugins.
+"""The common part of the programs that check a plugin.
 
 `orch plugins check` starts such a program with a :class:`Request` in JSON as its argument, so that a plugin that hangs
-or crashes affects nothing else. The program prints the JSON lines that :mod:`orch_testing.sync_runner` describes, and
-one more kind::
+or crashes affects nothing else. The program reports on standard output, one JSON object per line. The plugin's own
+output goes to standard error::
 
+    {"begins": "any deal gives the same bits"}
+    {"ended": "any deal gives the same bits", "broken": [{"sentence": ..., "file": ..., "line": 12, "source": ...}]}
     {"skipped": "a majority that comes back goes on", "why": "..."}     instead of "ended"
+    {"note": "..."}                something that the author should know, although it breaks no rule
+    {"sent": 0.02}                 a sync strategy's traffic as a fraction of all-reduce's, if no rule is broken
+    {"left_out": 8}                the number of checks skipped, as they would only repeat the failure
+    {"refused": "..."}             instead of all the above: the plugin cannot be created
+    {"done": true}                 the last line; if it is missing, the plugin has ended the process
 """
 
 import faulthandler
 import json
-import linecache
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from traceback import walk_stack, walk_tb
+from functools import partial
 from types import FrameType
 from typing import Any
 
 from orch_core.contracts.errors import OrchError
+from orch_testing.violations import Broken, Line, line_of, raised_in
 
 GRACE_S = 1.0  # lets a check's own timeout expire first, because that can show where a coroutine waits
 LOADING_S = 30.0  # the least time that a plugin gets to load
 LOADING = "loading the plugin"
 
 Message = Mapping[str, Any]
-Place = tuple[FrameType, int]  # a frame and a line number
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +60,14 @@ class Skipped(Exception):
     """The signal that a check does not apply to the plugin. The message says why."""
 
 
+class Blocked(TimeoutError):
+    """The failure of a check that has not returned. `frames` has each thread's innermost one, the check's first."""
+
+    def __init__(self, frames: Sequence[FrameType]) -> None:
+        super().__init__()
+        self.frames = frames
+
+
 def tests_of(suite: type) -> dict[str, str]:
     """Return the names of a conformance suite's tests in order, each with the name under which it is reported."""
     return {name: name.removeprefix("test_").replace("_", " ") for name in vars(suite) if name.startswith("test_")}
@@ -64,12 +78,17 @@ def main(prepare: Callable[[Request], Sequence[Check]]) -> None:
 
     `prepare` raises OrchError if the plugin cannot be created.
     """
+    serve(partial(_load_and_run, prepare))
+
+
+def serve(check: Callable[[Request], Iterable[Message]]) -> None:
+    """Print the messages that `check` yields for this program's request, and end the process."""
     request = Request(**json.loads(sys.argv[1]))
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     # SIGPIPE stays ignored, because a plugin may write to the socket of a replica that a check has just ended.
     with suppress(BrokenPipeError):  # the parent has stopped reading
-        for message in _run_all(lambda: prepare(request), request.package, request.limit_s):
+        for message in check(request):
             print(json.dumps(message), file=out, flush=True)
         print(json.dumps({"done": True}), file=out, flush=True)
     sys.stdout.flush()
@@ -77,36 +96,49 @@ def main(prepare: Callable[[Request], Sequence[Check]]) -> None:
     os._exit(0)  # do not wait for hanging threads
 
 
-def _run_all(prepare: Callable[[], Sequence[Check]], package: str, limit_s: float) -> Iterator[Message]:
-    checks: list[Check] = []
-    loading_s = max(limit_s, LOADING_S)
-    error = _attempt(lambda: checks.extend(prepare()), loading_s)
-    if error is not None:
-        is_refused = isinstance(error, OrchError)
-        yield {"refused": str(error)} if is_refused else {"ended": LOADING, "broken": [_describe(error, package)]}
-        return
+def run_checks(
+    checks: Sequence[Check], limit_s: float, explain: Callable[[BaseException], Iterable[Broken]]
+) -> Generator[Message, None, bool]:
+    """Run the checks, yield their messages, and return whether all have passed. `explain` describes a failure."""
+    has_passed = True
     for number, check in enumerate(checks, 1):
         yield {"begins": check.name}
         error = _attempt(check.run, limit_s)
         if isinstance(error, Skipped):
             yield {"skipped": check.name, "why": str(error)}
             continue
-        yield {"ended": check.name, "broken": [] if error is None else [_describe(error, package)]}
+        yield _ended(check.name, () if error is None else explain(error))
+        has_passed &= error is None
         if isinstance(error, TimeoutError) or (error is not None and check.is_essential):
             yield {"left_out": len(checks) - number}
-            return
+            break
+    return has_passed
 
 
-class _Blocked(TimeoutError):
-    """The failure of a check that has not returned, with the places at which the threads are, the innermost first."""
+def line_at_fault(error: BaseException, package: str) -> Line | None:
+    """Return the innermost line of `package` at which a check hangs, or has raised `error` or its cause."""
+    if isinstance(error, Blocked):
+        lines = [line_of(frame, package) for frame in error.frames]
+    else:
+        lines = [raised_in(one.__traceback__, package) for one in (error.__cause__, error) if one is not None]
+    return next(filter(None, lines), None)
 
-    def __init__(self, places: Sequence[Place]) -> None:
-        super().__init__()
-        self.places = places
+
+def _load_and_run(prepare: Callable[[Request], Sequence[Check]], request: Request) -> Iterator[Message]:
+    def explain(error: BaseException) -> list[Broken]:
+        line = line_at_fault(error, request.package) or line_at_fault(error, "orch_testing")
+        return [Broken(_sentence(error), line)]
+
+    checks: list[Check] = []
+    error = _attempt(lambda: checks.extend(prepare(request)), max(request.limit_s, LOADING_S))
+    if error is None:
+        yield from run_checks(checks, request.limit_s, explain)
+    else:
+        yield {"refused": str(error)} if isinstance(error, OrchError) else _ended(LOADING, explain(error))
 
 
 def _attempt(run: Callable[[], object], limit_s: float) -> BaseException | None:
-    """Call `run` in a thread, and return its exception, or `_Blocked` if it takes too long, or else None."""
+    """Call `run` in a thread, and return its exception, or `Blocked` if it takes too long, or else None."""
     errors: list[BaseException] = []
 
     def guarded() -> None:
@@ -122,20 +154,19 @@ def _attempt(run: Callable[[], object], limit_s: float) -> BaseException | None:
     faulthandler.cancel_dump_traceback_later()
     if thread.is_alive():
         frames = sys._current_frames()
-        idents = sorted(frames, key=lambda ident: ident != thread.ident)
-        return _Blocked([place for ident in idents for place in walk_stack(frames[ident])])
+        others = [ident for ident in frames if ident != threading.get_ident()]
+        return Blocked([frames[ident] for ident in sorted(others, key=lambda ident: ident != thread.ident)])
     return errors[0] if errors else None
 
 
-def _describe(error: BaseException, package: str) -> dict[str, object]:
-    """Return a failure as a sentence, with the innermost line of the plugin's `package`, or else of the check."""
-    places = error.places if isinstance(error, _Blocked) else list(_raised_at(error))
-    shown = _within(places, package) or _within(places, "orch_testing")
-    if not shown:
-        return {"sentence": _sentence(error)}
-    frame, line = shown[0]
-    file = frame.f_code.co_filename
-    return {"sentence": _sentence(error), "file": file, "line": line, "source": linecache.getline(file, line).strip()}
+def _ended(name: str, broken: Iterable[Broken]) -> Message:
+    return {"ended": name, "broken": [*map(_plain, broken)]}
+
+
+def _plain(broken: Broken) -> dict[str, object]:
+    if (line := broken.line) is None:
+        return {"sentence": broken.sentence}
+    return {"sentence": broken.sentence, "file": line.file, "line": line.number, "source": line.source}
 
 
 def _sentence(error: BaseException) -> str:
@@ -144,17 +175,3 @@ def _sentence(error: BaseException) -> str:
     if isinstance(error, AssertionError):
         return str(error) or "the plugin does not meet this expectation"
     return f"{type(error).__name__}: {error}"
-
-
-def _raised_at(error: BaseException) -> Iterator[Place]:
-    """Yield the places in the tracebacks of `error` and its cause, the innermost first."""
-    for one in (error.__cause__, error):
-        yield from reversed(list(walk_tb(one.__traceback__ if one else None)))
-
-
-def _within(places: Iterable[Place], package: str) -> list[Place]:
-    return [place for place in places if _package_of(place[0]) == package]
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__package__") or frame.f_globals.get("__name__")).partition(".")[0]

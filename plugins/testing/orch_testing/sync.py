@@ -20,7 +20,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 import torch
 from torch import Tensor
@@ -41,7 +41,8 @@ from orch_runtime.api.dataplane import (
 )
 from orch_testing.polling import hang_limit
 from orch_testing.sync_routes import check_routes
-from orch_testing.sync_rules import Broken, Gradients, Observation, RuleBroken, observe
+from orch_testing.sync_rules import Gradients, Observation, RuleBroken, observe
+from orch_testing.violations import Broken
 
 JOIN_S = hang_limit(60.0)  # a bound on hangs, not on speed
 BUCKET_BYTES = 80_000  # small enough that the suite's model has several buckets
@@ -65,12 +66,11 @@ def connect(
     """
     links: list[dict[int, Link]] = [{} for _ in range(members)]
     here = Window.open()
-    for low in range(members):
-        for high in range(low + 1, members):
-            up = make_pair()
-            down = make_pair()
-            links[low][high] = Link(up[0], down[1], reach(here))
-            links[high][low] = Link(down[0], up[1], reach(here))
+    for low, high in combinations(range(members), 2):
+        up = make_pair()
+        down = make_pair()
+        links[low][high] = Link(up[0], down[1], reach(here))
+        links[high][low] = Link(down[0], up[1], reach(here))
     return [PeerGroup(me, one) for me, one in enumerate(links)]
 
 
@@ -175,7 +175,6 @@ class Cluster:
             AssertionError: If the members' results differ.
         """
         self._begin(deal)
-        self._compute(deal)
         return self._apply(self._finish(deal))
 
     def train_through_death(
@@ -196,7 +195,6 @@ class Cluster:
             AssertionError: If a survivor does not notice the death, or the survivors' results differ.
         """
         self._begin(deal)
-        self._compute(deal)
         groups = connect(len(self.engines))
         outcomes = side_by_side(
             [
@@ -255,6 +253,7 @@ class Cluster:
         self._move_state(deal)
         for engine in self.engines:
             engine.open(self.step)
+        self._compute(deal)
 
     def _move_state(self, deal: Sequence[Collection[int]]) -> list[Shard]:
         """Copy each shard's state to its member in `deal`, and return the shards whose state no member holds."""

@@ -12,7 +12,8 @@ from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.routes import Peer
 from orch_core.contracts.sync import GradientSync
 from orch_runtime.api.dataplane import by_trees, choose_trees, leaf
-from orch_testing.sync_rules import OF_A_WORKER, Broken, RuleBroken, author_of, line_of, raised_in
+from orch_testing.sync_rules import OF_A_WORKER, RuleBroken, author_of
+from orch_testing.violations import Broken, line_of, raised_in
 
 PEERS = (*range(2, 34), 64)
 PER_HOST = (1, 2, 3, 64)

@@ -5,7 +5,6 @@ checks everything that `reduce` must not change: the strategy's attributes, its 
 Any change is blamed on that line. The tracer also detects calls of functions whose result differs between workers.
 """
 
-import linecache
 import os
 import pickle
 import random
@@ -16,8 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from traceback import walk_tb
-from types import FrameType, TracebackType
+from types import FrameType
 from typing import Any, cast
 
 import numpy as np
@@ -28,6 +26,7 @@ from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import Bucket, Comm, GradientSync
 from orch_runtime.api.dataplane import GradientReducer, Layout, Request, Results
+from orch_testing.violations import Broken, Line, is_of, raised_in
 
 COMPARED_UP_TO = 1 << 12  # elements; for a larger tensor, only the version counter is compared
 DEEPEST = 4  # levels of objects and collections in an attribute
@@ -62,32 +61,6 @@ WORKER_RULE = "address shards, never workers"
 OF_A_SHARD = re.compile(r"strategy .*?, bucket (?P<bucket>\d+), shard (?P<shard>\d+), step \d+: (?P<it>it )?")
 
 Gradients = Callable[[int, int], Sequence[Tensor | None]]  # (step, shard) -> one per parameter
-
-
-@dataclass(frozen=True, slots=True)
-class Line:
-    """One line of source code."""
-
-    file: str
-    number: int
-
-    @property
-    def source(self) -> str:
-        return linecache.getline(self.file, self.number).strip()
-
-    def __str__(self) -> str:
-        return f"{self.file}:{self.number}: {self.source}"
-
-
-@dataclass(frozen=True, slots=True)
-class Broken:
-    """A rule violation by a strategy: a message, and the source line that causes or exemplifies it."""
-
-    sentence: str
-    line: Line | None = None
-
-    def __str__(self) -> str:
-        return self.sentence if self.line is None else f"{self.sentence}\n    {self.line}"
 
 
 class RuleBroken(AssertionError):
@@ -157,15 +130,6 @@ def observe(
 def author_of(strategy: GradientSync[Tensor]) -> str:
     """Return the top-level package of a strategy's class, whose code counts as the author's."""
     return type(strategy).__module__.partition(".")[0]
-
-
-def line_of(frame: FrameType | None, author: str) -> Line | None:
-    """Return the innermost line of the package `author` in the stack of `frame`, or None if there is none."""
-    while frame is not None:
-        if _is_of(frame, author):
-            return _line(frame)
-        frame = frame.f_back
-    return None
 
 
 def _explained(error: StrategyError, seen: Observation) -> Broken:
@@ -273,7 +237,7 @@ class _Coroutine:
 
     def _enter(self, frame: FrameType, event: str, _: object) -> Any:
         """Start line tracing when the strategy's own code is called or resumed (the `sys.settrace` hook)."""
-        return self._step(frame, event, None) if _is_of(frame, self._author) else None
+        return self._step(frame, event, None) if is_of(frame, self._author) else None
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:
         """Report any change that `reduce` has made to its inputs, its state or the random number generators.
@@ -283,21 +247,23 @@ class _Coroutine:
         """
         self._compare()
         if event != "return":
-            self._line = _line(frame)
-        elif frame.f_back is not None and _is_of(frame.f_back, self._author):
-            self._line = _line(frame.f_back)
+            self._line = Line.of(frame)
+        elif frame.f_back is not None and is_of(frame.f_back, self._author):
+            self._line = Line.of(frame.f_back)
         return self._step
 
     def _call(self, frame: FrameType, event: str, called: object) -> None:
         """Record the author's calls of C functions that read a clock or identify the worker (the `sys.setprofile`
         hook).
         """
-        if event != "c_call" or not _is_of(frame, self._author):
+        if event != "c_call" or not is_of(frame, self._author):
             return
         if (name := OF_A_WORKER.get(called)) is not None:
-            self._seen.note(f"reduce asks {name}, which every worker answers differently: {WORKER_RULE}", _line(frame))
+            self._seen.note(
+                f"reduce asks {name}, which every worker answers differently: {WORKER_RULE}", Line.of(frame)
+            )
         elif (name := CLOCKS.get(called)) is not None:
-            self._seen.clocks.setdefault(name, _line(frame))
+            self._seen.clocks.setdefault(name, Line.of(frame))
 
     def _compare(self) -> None:
         before = self._before
@@ -352,17 +318,3 @@ def _imprint(value: object, level: int = 0) -> object:
             return id(value)
         case _:
             return id(value), _imprint(getattr(value, "__dict__", None), level + 1)
-
-
-def _line(frame: FrameType) -> Line:
-    return Line(frame.f_code.co_filename, frame.f_lineno)
-
-
-def _is_of(frame: FrameType, author: str) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] == author
-
-
-def raised_in(trace: TracebackType | None, author: str) -> Line | None:
-    """Return the innermost line of the package `author` in a traceback, or None if there is none."""
-    lines = [Line(frame.f_code.co_filename, number) for frame, number in walk_tb(trace) if _is_of(frame, author)]
-    return lines[-1] if lines else None

@@ -294,7 +294,7 @@ def test_a_strategy_that_hangs_is_shown_with_its_line(monkeypatch: pytest.Monkey
             """The limit is over when it hangs."""
             Waits.entered.wait()
 
-    monkeypatch.setattr(sync_runner.threading, "Thread", Thread)
+    monkeypatch.setattr(threading, "Thread", Thread)
     said = [one for one in sync_runner.check(Waits) if "begins" not in one]
     Waits.release.set()
     [broken] = said[0]["broken"]
