@@ -25,7 +25,7 @@ from orch_check.trace_files import ENDED_EARLY, HELD_AT_END, MAIN, PLAIN, RATE, 
 
 def perform(runner: Runner) -> Report:
     """Make all runs of a check, and return its report."""
-    report = Report(runner.setup.isolation, reference=runner.setup.reference)
+    report = Report(runner.setup.sandbox.mode, reference=runner.setup.reference)
     try:
         report.error = _rehearse(runner, report) or report.error
     except SandboxError as error:
@@ -72,7 +72,7 @@ def _run_reference(runner: Runner) -> tuple[Outcome, str]:
     steps = options.steps if options.runs_end else options.first_steps
     plain = runner.run(runner.setup.reference, workers=False, steps=steps, chooses_length=not (steps or options.whole))
     trace = plain.traces.get(PLAIN, Trace())
-    lacks_network = not runner.setup.has_network and NETWORK_ERROR.search(plain.error)
+    lacks_network = not runner.setup.sandbox.has_network and NETWORK_ERROR.search(plain.error)
     if plain.failure and lacks_network and len(trace.steps) > FEWEST_STEPS:
         return _held_before(plain, len(trace.steps)), "it fails without the network: turn off the script's uploads"
     if ENDED_EARLY in trace.facts and (plain.failure or trace.held_at):

@@ -127,11 +127,11 @@ def command(
     lossy = may_compress(sync, sync_options)
     progress = _Progress(steps)
     with sandbox_in_scratch("check", isolation, network=allow_network) as (sandbox, scratch):
-        setup = sandboxed_run.Setup(target, tuple(options), seed, sandbox.mode, allow_network, timeout_s, ranks)
+        setup = sandboxed_run.Setup(target, tuple(options), seed, sandbox, timeout_s, ranks)
         chosen = Options(
             steps=steps,
             whole=whole,
-            runs_end=allow_end or not setup.has_network,  # a sandbox without a network also protects all files
+            runs_end=allow_end or not sandbox.has_network,  # a sandbox without a network also protects all files
             can_resume=plugins.installed().has("checkpoint", "local"),
             strict=strict,
             tolerance=tolerance,

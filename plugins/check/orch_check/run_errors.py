@@ -63,6 +63,6 @@ def _hint(error: str, setup: Setup) -> str:
         return "orch's Python package is called orch_core: write `import orch_core as orch`."
     if UNCACHED_ERROR.search(error):
         return f"It needs a file that is not in Hugging Face's cache. {FILL_CACHE}"
-    if NETWORK_ERROR.search(error) and not setup.has_network:
+    if NETWORK_ERROR.search(error) and not setup.sandbox.has_network:
         return "The check gives it no network: let it download its data beforehand, or add --allow-network."
     return ""

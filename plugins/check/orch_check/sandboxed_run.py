@@ -35,8 +35,7 @@ class Setup:
     script: tuple[str, ...]  # the path, or -m and a module; then the arguments
     run_options: tuple[str, ...]  # for `orch run`
     seed: int
-    isolation: str
-    network: bool
+    sandbox: Sandbox
     timeout_s: float
     ranks: int = 0  # the number of torchrun's processes whose batches a step has, or 0 for one batch
 
@@ -44,10 +43,6 @@ class Setup:
     def reference(self) -> str:
         """The name of the program whose results the job should have."""
         return "torchrun" if self.ranks else "plain Python"
-
-    @property
-    def has_network(self) -> bool:
-        return Sandbox(self.isolation, self.network).has_network
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,19 +74,18 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
     instructions = Instructions(str(shared), workers, setup.seed, setup.ranks, **orders)
     command = _job(setup, instructions) if workers else _reference(setup)
     reader = TraceReader(shared)
-    isolated = Sandbox(setup.isolation, setup.network)
-    environment = isolated.environment(folder) | {VARIABLE: json.dumps(asdict(instructions))}
+    environment = setup.sandbox.environment(folder) | {VARIABLE: json.dumps(asdict(instructions))}
     if not workers:
         environment |= {"ORCH_SEED": str(setup.seed), "PYTHONHASHSEED": str(setup.seed % 2**32)}
         environment |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}  # the sandbox has no other interface
     try:
-        with isolated.started(folder, command, environment) as process:
+        with setup.sandbox.started(folder, command, environment) as process:
             failure = _follow(process, reader, PLACES if workers else {PLAIN}, setup.timeout_s, progress)
             output = last_output(folder)
         if failure and not (shared / sandbox.READY).exists():
             raise SandboxError(f"The check's sandbox could not be set up: {failure}. Try another --isolation.", output)
         errors = [*error_lines.of_output(whole_output(folder)), failure] if failure else []
-        if message := blocked_writes.explain(errors, setup.isolation, folder):
+        if message := blocked_writes.explain(errors, setup.sandbox.mode, folder):
             raise SandboxError(message, output)
         warnings = job_files.warnings(shared) + [text for trace in reader.traces.values() for text in trace.warnings]
         return Outcome(

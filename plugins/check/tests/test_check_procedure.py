@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from orch_check import check_procedure, report
+from orch_check.isolation import Sandbox
 from orch_check.probe import interventions
 from orch_check.rehearsal import Options
 from orch_check.sandboxed_run import Outcome, SandboxError, Setup
@@ -21,7 +22,7 @@ class Simulation:
     """A runner for a correct script with three epochs. `changes` maps a kind of run to a function of its outcome."""
 
     def __init__(self, options, changes):
-        self.setup = Setup(("train.py",), (), 0, "overlay", False, 1.0)
+        self.setup = Setup(("train.py",), (), 0, Sandbox("overlay", False), 1.0)
         self.options = options
         self.changes = changes
         self.orders = {}

@@ -11,6 +11,7 @@ import torch
 from orch_check import check_procedure, findings, job_files, reference_check, report, sandboxed_run
 from orch_check.compare import TOLERANCE, Comparison, compare_jobs, compare_shards, default_tolerance, measure_rounding
 from orch_check.compare_schedule import compare_schedule
+from orch_check.isolation import Sandbox
 from orch_check.probe.tensor_sketch import sketch
 from orch_check.rehearsal import Options
 from orch_check.sandboxed_run import Outcome
@@ -45,7 +46,7 @@ def kill(replacement, survivor=None, calm=None):
 def performed(outcomes, **options):
     """Return the report of a check whose runs have these outcomes, in this order."""
     runs = iter(outcomes)
-    setup = sandboxed_run.Setup(("train.py",), (), 0, "overlay", False, 1.0)
+    setup = sandboxed_run.Setup(("train.py",), (), 0, Sandbox("overlay", False), 1.0)
     runner = SimpleNamespace(setup=setup, options=Options(steps=10, **options), run=lambda *_, **__: next(runs))
     return check_procedure.perform(runner)
 

@@ -33,7 +33,7 @@ def run(project, tmp_path):
             isolation.choose_isolation(mode, tmp_path / "scratch", network=network)
         except ConfigurationError as error:
             pytest.skip(str(error))
-        setup = sandboxed_run.Setup(("-c", textwrap.dedent(source)), (), 0, mode, network, timeout_s)
+        setup = sandboxed_run.Setup(("-c", textwrap.dedent(source)), (), 0, isolation.Sandbox(mode, network), timeout_s)
         return sandboxed_run.run(setup, tmp_path / "scratch" / "run", lambda step: None, workers=False, steps=1)
 
     return run

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from orch_check import sandboxed_run
+from orch_check.isolation import Sandbox
 from orch_check.sandbox import NONE
 from orch_check.trace_files import HELD_AT_END, PLAIN
 
@@ -39,7 +40,7 @@ def run(tmp_path, monkeypatch):
     """Return a function that runs a script without isolation, and returns its outcome and whether its end has run."""
 
     def run(*words, runs_end=False):
-        setup = sandboxed_run.Setup((*map(str, words), str(tmp_path / "end")), (), 0, NONE, False, 200.0)
+        setup = sandboxed_run.Setup((*map(str, words), str(tmp_path / "end")), (), 0, Sandbox(NONE, False), 200.0)
         folder = tmp_path / "scratch" / "run"
         outcome = sandboxed_run.run(setup, folder, lambda step: None, workers=False, runs_end=runs_end)
         return outcome, (tmp_path / "end").exists()

@@ -23,9 +23,6 @@ from orch_check.sandbox.libc import call
 from orch_check.sandbox.mounts import MS_BIND, MS_PRIVATE, MS_REC, MountTable, bind_read_only, mount
 from orch_check.sandbox.partial_copy import Part
 
-CLONE_NEWNS = 0x20000
-CLONE_NEWUSER = 0x10000000
-CLONE_NEWNET = 0x40000000
 SIOCSIFFLAGS = 0x8914
 IFF_UP = 1
 UPPER_TYPES = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs"})  # may store an overlay's changes
@@ -44,7 +41,7 @@ def enter(folder: Path, command: Sequence[str], *, network: bool) -> None:
     """
     cwd = Path.cwd()
     outputs = likely_outputs.find(command, folder.parent)
-    in_user_namespace = _unshare(CLONE_NEWNS | (0 if network else CLONE_NEWNET))
+    in_user_namespace = _unshare(os.CLONE_NEWNS | (0 if network else os.CLONE_NEWNET))
     if not network:
         with socket.socket() as control:
             fcntl.ioctl(control, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
@@ -226,7 +223,7 @@ def _unshare(flags: int) -> bool:
         return False
     user = os.geteuid()
     group = os.getegid()
-    call("unshare", flags | CLONE_NEWUSER)
+    call("unshare", flags | os.CLONE_NEWUSER)
     for name, text in (("setgroups", "deny"), ("uid_map", f"{user} {user} 1"), ("gid_map", f"{group} {group} 1")):
         Path("/proc/self", name).write_text(text)
     return True
