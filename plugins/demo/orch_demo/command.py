@@ -125,7 +125,7 @@ def claim_folder(name: str, asked: Path | None) -> Path:
 def _has_dashboard() -> bool:
     from orch_core import plugins
 
-    if any((found.kind, found.name) == PANEL for found in plugins.installed().available()):
+    if plugins.installed().has(*PANEL):
         return True
     click.echo(f"This demo runs without a dashboard, because {plugins.missing(*PANEL)}.\n")
     return False

@@ -1,9 +1,7 @@
 """Demo jobs: `script/train.py` under `orch run`, and the same training in a single process."""
 
 import json
-import os
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -12,8 +10,7 @@ from typing import Any
 
 from orch_core.contracts.event_kinds import EventKind
 from orch_demo import step_log
-from orch_testing.die_with_parent import end_with_parent
-from orch_testing.live import Hung, LiveJob, is_full, kill_marked
+from orch_testing.live import Ended, Hung, LiveJob, is_full, kill_marked
 
 SCRIPT = Path(__file__).parent / "script" / "train.py"
 SEED = 7
@@ -100,10 +97,7 @@ class Job(LiveJob):
     def end(self) -> dict[str, Any]:
         """Run `orch stop` and return the job's summary. Raise Hung if the job fails."""
         self.orch("stop")
-        ended = self.finish()
-        if ended.code != 0 or ended.summary is None:
-            raise Hung(f"the job ended with exit code {ended.code}\n{ended.output[-4000:]}")
-        return ended.summary
+        return summary_of(self.finish())
 
     def events(self, kind: EventKind) -> list[dict[str, Any]]:
         return events_of(self.home / self.name, kind)
@@ -120,34 +114,25 @@ def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[st
     """Repeat a finished job's training in a single process, and return that run's summary and steps.
 
     Raises:
-        Hung: The process exited with an error.
+        Hung: The process failed or did not end in time.
     """
-    (folder / "diary").mkdir(parents=True)
-    env = {k: v for k, v in os.environ.items() if not of_the_user(k)}
-    env |= {"ORCH_SEED": str(summary["seed"]), "ORCH_SHARDS": summary["cuts"], "OMP_NUM_THREADS": "1"}
-    env |= {"ORCH_SUMMARY": str(folder / "summary.json"), "ORCH_SKIP_STEPS": summary["skipped_steps"]}
-    command = [sys.executable, str(SCRIPT), "--steps", str(summary["steps"]), "--diary", str(folder / "diary"), *args]
-    with (folder / "output").open("wb") as output:
-        process = subprocess.Popen(
-            command,
-            cwd=folder,
-            env=env,
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-            preexec_fn=end_with_parent,
-        )
-        try:
-            code = process.wait(ALONE_S)
-        finally:
-            process.kill()
-            process.wait()
-    if code != 0:
-        raise Hung(
-            f"the training in one process ended with exit code {code}\n{(folder / 'output').read_text()[-4000:]}"
-        )
-    return json.loads((folder / "summary.json").read_text()), step_log.progress(folder / "diary")
+    diary = folder / "diary"
+    diary.mkdir(parents=True)
+    run = LiveJob(folder, SCRIPT, name="alone")
+    run.command = [sys.executable, str(SCRIPT), "--steps", str(summary["steps"]), "--diary", str(diary), *args]
+    run.env = {k: v for k, v in run.env.items() if not of_the_user(k)}
+    run.env |= {"ORCH_SEED": str(summary["seed"]), "ORCH_SHARDS": summary["cuts"]}
+    run.env |= {"ORCH_SUMMARY": str(run.summary_path), "ORCH_SKIP_STEPS": summary["skipped_steps"]}
+    with run:
+        ended = run.finish(ALONE_S)
+    return summary_of(ended, "the training in one process"), step_log.progress(diary)
+
+
+def summary_of(ended: Ended, what: str = "the job") -> dict[str, Any]:
+    """Return the summary of a run that has succeeded, and otherwise raise Hung. `what` names the run."""
+    if ended.code != 0 or ended.summary is None:
+        raise Hung(f"{what} ended with exit code {ended.code}\n{ended.output[-4000:]}")
+    return ended.summary
 
 
 def of_the_user(variable: str) -> bool:

@@ -12,6 +12,7 @@ import subprocess
 import threading
 import uuid
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any, Self
 
 from orch_core.contracts.address import split
@@ -24,9 +25,8 @@ DIAL_S = 5.0
 
 
 class Host:
-    def __init__(self, name: str, number: int, marker: str) -> None:
+    def __init__(self, number: int, marker: str) -> None:
         own = os.getpid() * 4 + number  # at most 24 bits: demos that run at once never share an address
-        self.name = name
         self._marker = marker
         self.address = f"127.{own >> 16}.{own >> 8 & 255}.{own & 255}"
         self.listener = links.listen("127.0.0.1")
@@ -53,7 +53,7 @@ class Relays:
 
     def __init__(self, names: Sequence[str]) -> None:
         self._marker = uuid.uuid4().hex
-        self._hosts = {name: Host(name, number, self._marker) for number, name in enumerate(names, start=1)}
+        self._hosts = {name: Host(number, self._marker) for number, name in enumerate(names, start=1)}
         self._names = {host.address: name for name, host in self._hosts.items()}
         self._apart: frozenset[str] = frozenset()
         self._loop = asyncio.new_event_loop()
@@ -82,7 +82,7 @@ class Relays:
         asyncio.run_coroutine_threadsafe(self._cut(frozenset(names)), self._loop).result()
 
     def heal(self) -> None:
-        asyncio.run_coroutine_threadsafe(self._cut(frozenset()), self._loop).result()
+        self.isolate(())
 
     async def _cut(self, apart: frozenset[str]) -> None:
         """Set the isolated hosts and the event that signals a whole network together.
@@ -97,12 +97,8 @@ class Relays:
 
     async def _serve(self) -> None:
         servers = []
-        for host in self._hosts.values():
-
-            async def receive(sock: socket.socket, name: str = host.name) -> None:
-                await self._relay(name, sock)
-
-            servers.append(links.Server(host.listener, receive, lambda error: None))
+        for name, host in self._hosts.items():
+            servers.append(links.Server(host.listener, partial(self._relay, name), lambda error: None))
             servers[-1].start()
         await self._over.wait()
         for server in servers:

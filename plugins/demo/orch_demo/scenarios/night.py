@@ -74,20 +74,15 @@ class Night:
         self.disk = small
         self.folder = samples.folder.parent
         saved_s, timeout_s = (SHORT_SAVED_S, SHORT_TIMEOUT_S) if stage.short else (SAVED_S, TIMEOUT_S)
-        place = ["--checkpoint", "disk"] if small else []
         self.has_page = any(found.kind == "dashboard" for found in plugins.installed().available())
-        only_warn = ["--guard-opt", "non-finite=warn"] if plugins.installed().has("guard", "default") else []
-        self.words = [
-            *("run", "--auto-resume", "--job", NAME, "--workers", str(WORKERS), "--step-timeout", str(timeout_s)),
-            *(
-                "--checkpoint-every",
-                f"{saved_s}s",
-                *place,
-                *only_warn,
-                *(["--dashboard"] if self.has_page else []),
-                "night.py",
-            ),
-        ]
+        options = ["--step-timeout", str(timeout_s), "--checkpoint-every", f"{saved_s}s"]
+        if small:
+            options += ["--checkpoint", "disk"]
+        if plugins.installed().has("guard", "default"):
+            options += ["--guard-opt", "non-finite=warn"]
+        if self.has_page:
+            options.append("--dashboard")
+        self.words = ["run", "--auto-resume", "--job", NAME, "--workers", str(WORKERS), *options, "night.py"]
         self.curve: list[tuple[float, float]] = []  # when the job was at which step
         self.told = Counter[str]()  # phrases that `orch status` should print for the failures
 

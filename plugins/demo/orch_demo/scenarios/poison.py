@@ -7,6 +7,7 @@ from typing import Any
 from orch_core.contracts.event_kinds import EventKind
 from orch_demo.charts import Lines, Mark, Series
 from orch_demo.claims import Claim
+from orch_demo.job import summary_of
 from orch_demo.scenario_context import Scenario, Stage
 from orch_testing.live import Hung
 
@@ -23,14 +24,12 @@ def play(stage: Stage) -> None:
     step = _meet_the_sample(stage)
     with stage.job("poison", *ARGS, workers=WORKERS, options=[*CHECKPOINTS, *SKIPPING]) as job:
         stage.say(f"The job continues with `orch run {' '.join(SKIPPING)} train.py`.")
-        ended = job.finish(HANG_S)
+        summary = summary_of(job.finish(HANG_S))
         steps = job.steps()
-    if ended.code != 0 or ended.summary is None:
-        raise Hung(f"the job ended with exit code {ended.code}\n{ended.output[-4000:]}")
-    stage.claim(Claim.equal("The resumed job skips only that step", ended.summary["skipped_steps"], str(step)))
+    stage.claim(Claim.equal("The resumed job skips only that step", summary["skipped_steps"], str(step)))
     finite = [(float(one.step), one.loss) for one in steps if math.isfinite(one.loss)]
     stage.claim(Claim.equal("All other steps have a finite loss", len(finite), STEPS - 1, "steps"))
-    stage.compare(ended.summary, *ARGS)
+    stage.compare(summary, *ARGS)
     stage.figures |= {"sample": POISONED, "step": step}
     about = "The step with the NaN changes nothing, so training continues as if its batch had not been there."
     stage.chart(Lines("Loss", about, [Series("", finite)], across="step", marks=[Mark(step, "skipped")]))

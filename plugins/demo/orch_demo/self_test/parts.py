@@ -1,6 +1,5 @@
 """The parts of the self-test. Each trains in a workspace, and records its comparisons and measurements there."""
 
-import importlib.metadata
 import importlib.util
 import signal
 from collections.abc import Callable, Mapping
@@ -42,9 +41,7 @@ def sparse(workspace: Workspace) -> None:
         summary = reference.end()
     _compare_with_cpu(workspace, "the first steps", reference.result())
     _compare_weights(workspace, _kill_and_resume(workspace, "sparse.py", settings), summary)
-    try:
-        plugins.installed().require([("sync", "paramserver")])
-    except PluginError:
+    if not plugins.installed().has("sync", "paramserver"):
         return
     # With one owner for each parameter, some worker updates dense parameters without the table of their group.
     options = "--sync=paramserver", "--sync-opt=copies=1"
@@ -156,5 +153,3 @@ def _require_trainer(*others: tuple[str, str]) -> None:
         raise Skipped(str(error)) from error
     if absent := [name for name in ("transformers", "accelerate", "peft") if importlib.util.find_spec(name) is None]:
         raise Skipped(f"libraries are missing: run pip install {' '.join(absent)}")
-    if tuple(map(int, importlib.metadata.version("torch").split(".")[:2])) < (2, 6):
-        raise Skipped("the Trainer loads its checkpoints only with PyTorch 2.6 or newer")

@@ -106,7 +106,6 @@ class Job(LiveJob):
         self.workspace = workspace
         self.stacks = ""
         self._script = SCRIPTS / script
-        self._gate = self.folder / "gate"
         own = f"--job={name}", f"--summary={self.summary_path}", "--coordinators=1"
         self.command = [*launcher(own), script, settings.as_argument()]
         kept = {key: value for key, value in self.env.items() if key == "ORCH_TIMEOUT_FACTOR" or not of_the_user(key)}
@@ -140,12 +139,9 @@ class Job(LiveJob):
         return self.process is not None and self.process.poll() is None
 
     def paced(self) -> Self:
-        """Make the script train slowly, and not finish, until :meth:`release`. Call this before the start."""
-        self.env |= PACE | {"GATE": str(self._gate)}
+        """Make the script train slowly, and never finish. Call this before the start."""
+        self.env |= PACE | {"GATE": str(self.folder / "gate")}  # a file that is never created
         return self
-
-    def release(self) -> None:
-        self._gate.touch()
 
     def wait_for[T](self, what: str, look: Callable[[], T | None]) -> T:
         """Return the first true value of `look`. Raises Failed if the job ends first, and Hung at the deadline."""
