@@ -337,7 +337,7 @@ class Plugins:
             reason = f"{_first_and_last_line(error)}{_suggest_hook(str(error))}"
             raise PluginError(f"{plugin} has a wrong hook: {reason}") from error
         hooks = filter(None, (FACTORIES[plugin.kind], OTHER_FACTORIES.get(plugin.kind)))
-        if not any(impl.plugin is module for hook in hooks for impl in self._hook(hook).get_hookimpls()):
+        if not any(self._caller(hook, module).get_hookimpls() for hook in hooks):
             self._manager.unregister(name=label)
             raise PluginError(f"{plugin} does not implement {FACTORIES[plugin.kind]}: the @hookimpl is missing")
 
@@ -362,9 +362,6 @@ class Plugins:
     def _caller(self, hook: str, module: ModuleType) -> pluggy.HookCaller:
         others = [plugin for plugin in self._manager.get_plugins() if plugin is not module]
         return self._manager.subset_hook_caller(hook, others)
-
-    def _hook(self, name: str) -> pluggy.HookCaller:
-        return cast("pluggy.HookCaller", getattr(self._manager.hook, name))
 
 
 @functools.cache
@@ -478,13 +475,12 @@ def _name_and_version(dist: Distribution | None) -> tuple[str, str]:
 
 def _import(plugin: Available, entry: EntryPoint) -> ModuleType:
     try:
-        module = import_module(entry.module)
+        return import_module(entry.module)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # sys.exit() in a plugin must not end orch
         why = f"{_error_text(error)}{_upgrade_advice(plugin)}"
         raise PluginError(f"{plugin} cannot be loaded from {entry.value}: {why}") from error
-    return module
 
 
 def _upgrade_advice(plugin: Available) -> str:
@@ -540,9 +536,6 @@ def _first_and_last_line(error: BaseException) -> str:
     return ": ".join(dict.fromkeys((lines[0], lines[-1])))
 
 
-def _first_line(error: BaseException) -> str:
-    return (str(error).strip() or type(error).__name__).splitlines()[0]
-
-
 def _error_text(error: BaseException) -> str:
-    return f"{type(error).__name__}: {_first_line(error)}"
+    name = type(error).__name__
+    return f"{name}: {(str(error).strip() or name).splitlines()[0]}"

@@ -235,34 +235,16 @@ class PastSpan(NamedTuple):
     sender: Sender | None = None
 
 
-class _Outbox:
-    """A bounded buffer of spans awaiting export, which any thread may write to."""
-
-    def __init__(self) -> None:
-        self._waiting: deque[PastSpan] = deque()
-        self.is_open = False
-        self.lost = 0
-
-    def put(self, item: PastSpan) -> None:
-        if len(self._waiting) < SPANS_LIMIT:
-            self._waiting.append(item)
-        else:
-            self.lost += 1
-
-    def take(self) -> list[PastSpan]:
-        return [self._waiting.popleft() for _ in range(len(self._waiting))]
-
-
 class Source(Protocol):
     """A function that records the workers' metrics on a tap's `speakers` or the exporter's, and returns their spans."""
 
     def __call__(self, speakers: Speakers | None = None, /) -> list[PastSpan]: ...
 
 
-_spans = _Outbox()
+_spans: deque[PastSpan] = deque()  # awaiting export; any thread may append
 _sources: list[Source] = []
-_speakers: Speakers | None = None
-_steps_lost = 0
+_speakers: Speakers | None = None  # None until an exporter has started
+_lost = {"spans": 0, "steps": 0}
 _is_urgent = True
 _run: tuple[str, float] | None = None  # in a worker: the job's name and start time
 _step: int | None = None
@@ -326,14 +308,16 @@ def past_span(
     Returns:
         The span's id, or 0 if there is neither an exporter nor a tap, and the span was discarded.
     """
-    if not (_spans.is_open or _taps):
+    if _speakers is None and not _taps:
         return 0
     hurry()
     span_id = span_id or new_span_id()
     trace_id = trace.id if trace is not None else secrets.randbits(128) or 1
     ended = PastSpan(name, trace_id, span_id, parent, start_ns, max(start_ns, end_ns), _prefixed(attributes or {}))
-    if _spans.is_open:
-        _spans.put(ended)
+    if len(_spans) >= SPANS_LIMIT:
+        _lost["spans"] += 1
+    elif _speakers is not None:
+        _spans.append(ended)
     for tap in _taps.copy():
         tap.on_span(ended)
     return span_id
@@ -447,12 +431,11 @@ def listen(speakers: Speakers) -> None:
     """
     global _speakers
     _speakers = speakers
-    _spans.is_open = True
 
 
 def has_exporter() -> bool:
     """Return whether a telemetry exporter has started in this process. Without one, spans are discarded."""
-    return _spans.is_open
+    return _speakers is not None
 
 
 def speakers() -> Speakers:
@@ -468,7 +451,8 @@ def add_source(source: Source) -> None:
 
 def drain() -> list[PastSpan]:
     """Return all spans that have ended since the last call. Call it from one thread, before collecting metrics."""
-    return [*_spans.take(), *(span for source in _sources for span in source())]
+    own = [_spans.popleft() for _ in range(len(_spans))]
+    return [*own, *(span for source in _sources for span in source())]
 
 
 def take_urgency() -> bool:
@@ -480,13 +464,12 @@ def take_urgency() -> bool:
 
 def count_dropped_steps(count: int) -> None:
     """Add `count` to the number of training steps whose telemetry was lost because it was not read fast enough."""
-    global _steps_lost
-    _steps_lost += count
+    _lost["steps"] += count
 
 
 def lost() -> dict[str, int]:
     """Return the total numbers of "spans" and "steps" that were dropped because a buffer was full."""
-    return {"spans": _spans.lost, "steps": _steps_lost}
+    return dict(_lost)
 
 
 # ---- for taps --------------------------------------------------------------------------------------------------------

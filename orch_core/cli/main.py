@@ -13,7 +13,6 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any
 
 import click
 
@@ -136,7 +135,8 @@ def _run(argv: list[str]) -> int:
     if sys.platform != "linux":
         return _report_error("orch runs on Linux only", USAGE)
     try:
-        return _exit_code(orch.main(args=argv, prog_name="orch", standalone_mode=False, obj=tuple(argv)))
+        returned = orch.main(args=argv, prog_name="orch", standalone_mode=False, obj=tuple(argv))
+        return returned if isinstance(returned, int) else 0
     except click.exceptions.NoArgsIsHelpError as error:
         error.show()
         return USAGE
@@ -154,10 +154,6 @@ def _run(argv: list[str]) -> int:
     except BrokenPipeError as error:  # `orch logs | head`
         _silence_stdout()
         return FAILED if error.errno == errno.EPIPE else USAGE
-
-
-def _exit_code(returned: Any) -> int:
-    return returned if isinstance(returned, int) else 0
 
 
 def _report_error(sentence: str, code: int) -> int:

@@ -21,7 +21,6 @@ import socket
 import ssl
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from types import TracebackType
 from typing import Any, Self, cast
 
 from orch_core.network.certificate_authority import Identity, identity
@@ -49,9 +48,7 @@ class TlsSocket:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._sock.close()
 
     def shutdown(self, how: int) -> None:

@@ -172,12 +172,11 @@ class StreamLoader(Loader):
     def whole_batches(self, epoch: int) -> Iterator[Any]:
         """Yield all batches of the stream, read as one lane on this worker, for a loop that does not train."""
         size = self._batching.size
-        readers = Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
+        stream = replace(self._stream, seed=seed_of("whole", self._seed, epoch))
         progress = stream_assignment.beginning(epoch, 0, 1, self._batching)
-        batching = self._batching
-        try:
+        with closing(Readers(stream)) as readers:
             readers.open(progress, [0])
-            while (batch := stream_assignment.draw(progress, batching)).size:
+            while (batch := stream_assignment.draw(progress, self._batching)).size:
                 sight = batch.sights[0]
                 start = batch.start
                 stop = batch.start + (0 if batch.unseen else batch.size)
@@ -187,8 +186,6 @@ class StreamLoader(Loader):
                 progress = stream_assignment.informed(batch.before if batch.unseen else batch.after, [answer.report])
                 if not batch.unseen:
                     yield self._moved(answer.data)
-        finally:
-            readers.close()
 
     def close(self) -> None:
         self._readers.close()

@@ -18,7 +18,6 @@ class ParameterServer(GradientSync):
     is_mean = True
 
     def __init__(self, copies: int = 2, *, servers: int = 0, move_mb: int = 32) -> None:
-        self._copies = copies
         self._placement = TablePlacement(copies, move_mb << 20, servers)
 
     async def reduce(self, bucket: Bucket, comm: Comm) -> Tensor:
@@ -27,7 +26,7 @@ class ParameterServer(GradientSync):
     def owners(
         self, sizes: Sequence[int], members: Sequence[Keeper], held: Sequence[Collection[int]]
     ) -> Sequence[Collection[int]]:
-        return assign_owners(sizes, members, held, self._copies)
+        return assign_owners(sizes, members, held, self._placement.copies)
 
     def block_placement(self) -> TablePlacement:
         return self._placement
