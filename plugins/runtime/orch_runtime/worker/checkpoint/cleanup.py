@@ -9,7 +9,7 @@ import json
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_runtime.checkpoints import manifests, starts, tensor_pool
@@ -29,6 +29,7 @@ class NoRoom(Exception):
     errno = errno.ENOSPC
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointCleanup:
     """The garbage collector of one checkpoint store, which deletes a running job's superseded checkpoints.
 
@@ -36,19 +37,14 @@ class CheckpointCleanup:
     global step at which the members last found their states equal, or None if there is only one member.
     """
 
-    def __init__(
-        self,
-        store: CheckpointStore,
-        rule: Rule,
-        start: Callable[[], Start],
-        agreed_at: Callable[[], int | None] = lambda: None,
-    ) -> None:
-        self._store = store
-        self._rule = rule
-        self._start = start
-        self._agreed_at = agreed_at
-        self._reader = RunsReader(store)
-        self._sweeper = tensor_pool.Sweeper(store)
+    store: CheckpointStore
+    rule: Rule
+    start: Callable[[], Start]
+    agreed_at: Callable[[], int | None] = lambda: None
+
+    def __post_init__(self) -> None:
+        self._reader = RunsReader(self.store)
+        self._sweeper = tensor_pool.Sweeper(self.store)
         self._spare: list[Checkpoint] = []
         self._incomplete: dict[tuple[str, ...], float] = {}  # the files of each, and when they were first seen
         self.there: Sequence[Checkpoint] = ()  # the checkpoints in this job's training history, oldest first
@@ -70,8 +66,8 @@ class CheckpointCleanup:
         Raises KeyError if the manifest is missing, and MalformedMessage if it is damaged. Errors of the store are not
         caught.
         """
-        manifest: Manifest = {**manifests.read(self._store, name), **metrics}
-        self._store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+        manifest: Manifest = {**manifests.read(self.store, name), **metrics}
+        self.store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
         self.add(name, manifest)
         self.tidy(name)
 
@@ -80,7 +76,7 @@ class CheckpointCleanup:
 
         They include checkpoints of earlier runs from which this run was resumed.
         """
-        return [entry.summary for entry in self._reader.read({*self._store.list("")}).run(self._start()).line]
+        return [entry.summary for entry in self._reader.read({*self.store.list("")}).run(self.start()).line]
 
     def tidy(self, newest: str, *, begins: bool = False) -> None:
         """Delete the checkpoints and metadata files that are no longer needed, including abandoned incomplete ones.
@@ -91,7 +87,7 @@ class CheckpointCleanup:
         have left behind. But it keeps unused shared tensors, so that `newest` can reuse the uploads of a failed
         checkpoint.
         """
-        keys = {*self._store.list("")}
+        keys = {*self.store.list("")}
         runs, run, deletions = self._decide(keys)
         if planned := deletions.checkpoints:  # another member may have added a score since a manifest was read
             self._reader.forget(planned)
@@ -99,10 +95,10 @@ class CheckpointCleanup:
         incomplete = manifests.halves(sorted(keys))
         given_up = {name for name in incomplete if runs.is_given_up(name, run, newest)}
         dropped = given_up | ({*deletions.checkpoints} & {*planned})
-        manifests.delete_keys(self._store, [key for key in sorted(keys) if key.partition("/")[0] in dropped])
+        manifests.delete_keys(self.store, [key for key in sorted(keys) if key.partition("/")[0] in dropped])
         for start in deletions.starts:
             if start.run not in map(manifests.run_of, incomplete.keys() - given_up):
-                self._store.delete(starts.key_of(start))
+                self.store.delete(starts.key_of(start))
         if begins:
             self._delete_abandoned({name: incomplete[name] for name in incomplete.keys() - given_up if name < run.id})
         elif any(key.startswith(tensor_pool.POOL) for key in keys):
@@ -111,12 +107,12 @@ class CheckpointCleanup:
 
     def _decide(self, keys: Collection[str]) -> tuple[Runs, Run, Deletions]:
         stored = self._reader.read(keys)
-        start = self._start()
+        start = self.start()
         users = self._sweeper.users(keys)
         runs = Runs(_with_pooled(stored.entries.values(), users), [*stored.starts, start])
         run = runs.run(start)
         is_compared = bool(run.line) and run.line[-1].trust is Trust.COMPARED
-        deletions = runs.deletions(run, self._rule, self._store.free(), None if is_compared else self._agreed_at())
+        deletions = runs.deletions(run, self.rule, self.store.free(), None if is_compared else self.agreed_at())
         self.there = [entry.summary for entry in run.line]
         self._spare = _with_freed([stored.entries[name].summary for name in deletions.spare], users)
         last_two = [_contents(users.get(entry.name, ())) for entry in run.line[-2:]]
@@ -125,14 +121,12 @@ class CheckpointCleanup:
 
     def lacks(self, size: int) -> int:
         """Return how many bytes must be freed to store `size` bytes and leave `RESERVE` free, or 0 if there is room."""
-        free = self._store.free()
+        free = self.store.free()
         return 0 if free is None else max(0, size + RESERVE - free)
 
     def why_not(self, size: int) -> str:
         """Return the error message for a checkpoint of `size` bytes that does not fit into the store."""
-        reserve = (
-            "" if self._store.free() is None else f" and a reserve of {RESERVE / 1e6:,.0f} MB for the coordinators"
-        )
+        reserve = "" if self.store.free() is None else f" and a reserve of {RESERVE / 1e6:,.0f} MB for the coordinators"
         return (
             f"the store has no room for its {max(0.1, size / 1e6):,.1f} MB{reserve}. No older checkpoint can make way "
             "for it: free some space, or name another place with --checkpoint"
@@ -155,7 +149,7 @@ class CheckpointCleanup:
             raise NoRoom(self.why_not(size))
         while missing_bytes > 0:
             deleted = spare.pop(0)
-            manifests.delete(self._store, deleted.name)
+            manifests.delete(self.store, deleted.name)
             missing_bytes -= deleted.size
         self._sweeper.sweep()
 
@@ -170,7 +164,7 @@ class CheckpointCleanup:
         self._incomplete = {(*keys,): before.get((*keys,), now) for keys in halves.values()}
         for keys, since in self._incomplete.items():
             if now - since > ABANDONED_S:
-                manifests.delete_keys(self._store, keys)
+                manifests.delete_keys(self.store, keys)
 
 
 def _with_pooled(entries: Iterable[Entry], users: Mapping[str, set[str]]) -> Iterator[Entry]:

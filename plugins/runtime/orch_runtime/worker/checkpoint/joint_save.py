@@ -17,7 +17,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import GlobalStep
@@ -45,30 +45,23 @@ class UnfinishedStep:
     is_intact: Callable[[], bool]  # whether that state is still unchanged
 
 
+@dataclass(eq=False, repr=False)
 class JointSave:
     """The component that writes a checkpoint together with the other members after one member's script has failed.
 
     The callback `report` receives the name of the checkpoint.
     """
 
-    def __init__(
-        self,
-        connection: StoreConnection,
-        comparisons: ComparisonRecord,
-        policy: RetentionPolicy,
-        news: Callable[[], News],
-        final: FinalCheckpoint,
-        report: Callable[[str], None],
-    ) -> None:
-        self._connection = connection
-        self._comparisons = comparisons
-        self._policy = policy
-        self._news = news
-        self._final = final
-        self._report = report
-        self._follower: threading.Thread | None = None
-        self._writing = threading.Lock()  # this worker's script may fail, too, while it follows another's claim
-        self._has_written = False
+    connection: StoreConnection
+    comparisons: ComparisonRecord
+    policy: RetentionPolicy
+    news: Callable[[], News]
+    final: FinalCheckpoint
+    report: Callable[[str], None]
+    _follower: threading.Thread | None = None
+    # This worker's script may fail, too, while it follows another's claim.
+    _writing: threading.Lock = field(default_factory=threading.Lock)
+    _has_written: bool = False
 
     def lead(self, opened: UnfinishedStep) -> None:
         """Have all members save the state of the step in which this worker has failed, and wait for the result."""
@@ -77,11 +70,11 @@ class JointSave:
         name = self._name_of(opened)
         try:
             if not manifests.exists(store, name):
-                trust = Trust.COMPARED if self._comparisons.compared_at == opened.step else Trust.NOT_COMPARED
+                trust = Trust.COMPARED if self.comparisons.compared_at == opened.step else Trust.NOT_COMPARED
                 store.put(f"{name}/{manifests.CLAIM}", trust.encode())
                 self._write(opened, trust)
             if manifests.exists(store, name):  # the job may end before the manifest's writer has reported it
-                self._report(name)
+                self.report(name)
         except Exception as error:  # noqa: BLE001 - a store error; and the script's objects may be in any state
             logger.warning("event=not-saved-before-failing why=%r", str(error) or type(error).__name__)
 
@@ -114,12 +107,12 @@ class JointSave:
     def _write(self, opened: UnfinishedStep, trust: Trust) -> None:
         with self._writing:
             if not self._has_written:
-                self._final.save_failed_step(opened.writers, opened.snapshot(), trust, opened.is_intact)
+                self.final.save_failed_step(opened.writers, opened.snapshot(), trust, opened.is_intact)
                 self._has_written = True
 
     def _usable_store(self) -> CheckpointStore | None:
-        may_save = not (self._final.is_stopped or self._news().is_trying_update)
-        return self._connection.store if may_save else None
+        may_save = not (self.final.is_stopped or self.news().is_trying_update)
+        return self.connection.store if may_save else None
 
     def _name_of(self, opened: UnfinishedStep) -> str:
-        return manifests.name_of(self._policy.started_at, opened.step, opened.writers.view)
+        return manifests.name_of(self.policy.started_at, opened.step, opened.writers.view)

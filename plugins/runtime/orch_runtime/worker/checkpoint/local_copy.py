@@ -15,7 +15,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +36,7 @@ ATTEMPT = 0x7FFF  # names the files, so that uploading the copy replaces none of
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class LocalCopy:
     """The component that writes the job's final checkpoint to a local `folder` if the checkpoint store fails.
 
@@ -43,23 +44,14 @@ class LocalCopy:
     of a worker must call the same methods, except for `await_store_alone`.
     """
 
-    def __init__(
-        self,
-        folder: Path | None,
-        queue: WriteQueue,
-        annotations: Annotations,
-        ranks: LocalRanks,
-        news: Callable[[], News],
-        warn: Callable[[str], None],
-    ) -> None:
-        self._folder = folder
-        self._queue = queue
-        self._annotations = annotations
-        self._ranks = ranks
-        self._news = news
-        self._warn = warn
-        #: Builds what this member writes of the copy. Set while the state of the final checkpoint is intact.
-        self.make_part: Callable[[], Part] | None = None
+    folder: Path | None
+    queue: WriteQueue
+    annotations: Annotations
+    ranks: LocalRanks
+    news: Callable[[], News]
+    warn: Callable[[str], None]
+    #: Builds what this member writes of the copy. Set while the state of the final checkpoint is intact.
+    make_part: Callable[[], Part] | None = None
 
     def await_store(self) -> None:
         """Wait until the final checkpoint is in the store.
@@ -67,7 +59,7 @@ class LocalCopy:
         If the store fails or stalls, write the checkpoint to the job's local folder instead.
         """
         if self.make_part is not None:
-            self._queue.wait_until_empty(lambda: not self._queue.is_store_failing)
+            self.queue.wait_until_empty(lambda: not self.queue.is_store_failing)
         self.write_if_store_fails()
         self.make_part = None
 
@@ -77,23 +69,23 @@ class LocalCopy:
         If the store fails, write the checkpoint to the job's local folder instead. This method does nothing if there is
         no such folder, or if the worker has several processes.
         """
-        if self._folder is not None and self._ranks.size == 1:  # ranks that are failing cannot agree on a copy
-            self._queue.wait_until_empty(lambda: not self._queue.is_store_failing)
-            if self._queue.is_store_failing:
-                self._write(self._folder, part, is_wanted=True)
+        if self.folder is not None and self.ranks.size == 1:  # ranks that are failing cannot agree on a copy
+            self.queue.wait_until_empty(lambda: not self.queue.is_store_failing)
+            if self.queue.is_store_failing:
+                self._write(self.folder, part, is_wanted=True)
 
     def write_if_store_fails(self) -> None:
         """Write the final checkpoint to the job's folder if the store is failing for any process of this worker.
 
         A stalled store counts as failing. Repeated calls do not write the checkpoint again.
         """
-        if self._folder is None:
+        if self.folder is None:
             return
-        ranks = self._ranks.gather("a failing store", (self.make_part is not None, self._queue.is_store_failing))
+        ranks = self.ranks.gather("a failing store", (self.make_part is not None, self.queue.is_store_failing))
         if self.make_part is not None and all(can for can, _ in ranks) and any(must for _, must in ranks):
             part = self.make_part()
             self.make_part = None
-            self._write(self._folder, part, is_wanted=not self._is_left_to_main(part))
+            self._write(self.folder, part, is_wanted=not self._is_left_to_main(part))
 
     def _is_left_to_main(self, part: Part) -> bool:
         """Return whether to let the worker in slot `w0` save the checkpoint locally after the store has failed.
@@ -103,7 +95,7 @@ class LocalCopy:
         """
         if part.writers.count > 1 or not part.manifest["header"]["state"].get("mine"):
             return False
-        mains = [worker for worker in self._news().living or () if slot_and_incarnation(worker)[0] == MAIN]
+        mains = [worker for worker in self.news().living or () if slot_and_incarnation(worker)[0] == MAIN]
         return bool(mains) and part.writers.workers[0] not in mains
 
     def _write(self, folder: Path, part: Part, *, is_wanted: bool) -> None:
@@ -121,19 +113,19 @@ class LocalCopy:
                     lock.enter_context(_locked(folder))
                 return not manifests.exists(_store(folder), part.name)
 
-            if not self._ranks.decided("the local copy", lambda: is_wanted and self._attempt(is_needed)):
+            if not self.ranks.decided("the local copy", lambda: is_wanted and self._attempt(is_needed)):
                 return
             is_written = self._attempt(partial(_write_part, folder, part))
-            if self._ranks.combined("the files of the local copy", is_written, all) and not self._ranks.rank:
+            if self.ranks.combined("the files of the local copy", is_written, all) and not self.ranks.rank:
                 self._attempt(partial(_complete, folder, part))
-                self._annotations.discard_copy(partial(_discard_if_stored, folder, part.name))
+                self.annotations.discard_copy(partial(_discard_if_stored, folder, part.name))
         logger.info("event=local-copy name=%s s=%.1f", part.name, time.monotonic() - began)
 
     def _attempt(self, act: Callable[[], bool]) -> bool:
         try:
             return act()
         except Exception as error:  # noqa: BLE001 - the script may still save its model itself
-            self._warn(f"no copy of the last checkpoint could be written to {self._folder}: {error}")
+            self.warn(f"no copy of the last checkpoint could be written to {self.folder}: {error}")
             return False
 
 

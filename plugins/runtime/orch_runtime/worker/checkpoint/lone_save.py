@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from orch_core.contracts.checkpoint import CheckpointStore
@@ -26,29 +26,19 @@ OTHER_WRITER_WAIT_S = 10.0  # the wait for another worker that fails at the same
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class LoneSave:
     """The part of a worker that saves the whole state without the other members."""
 
-    def __init__(
-        self,
-        connection: StoreConnection,
-        queue: WriteQueue,
-        parts: PartBuilder,
-        comparisons: ComparisonRecord,
-        local_copy: LocalCopy,
-        policy: RetentionPolicy,
-        news: Callable[[], News],
-        final: FinalCheckpoint,
-    ) -> None:
-        self._connection = connection
-        self._queue = queue
-        self._parts = parts
-        self._comparisons = comparisons
-        self._local_copy = local_copy
-        self._policy = policy
-        self._news = news
-        self._final = final
-        self.attempts = 0  # calls of `save` that have built a part
+    connection: StoreConnection
+    queue: WriteQueue
+    parts: PartBuilder
+    comparisons: ComparisonRecord
+    local_copy: LocalCopy
+    policy: RetentionPolicy
+    news: Callable[[], News]
+    final: FinalCheckpoint
+    attempts: int = 0  # calls of `save` that have built a part
 
     def save(self, writers: Writers, snapshot: Callable[[], Snapshot], *, attempt: int = 0) -> str:
         """Write a checkpoint of the whole training state, and wait until it is stored.
@@ -59,19 +49,19 @@ class LoneSave:
         `attempt` numbers this save, and must be equal in all those processes. It defaults to the count of attempts so
         far, including this one.
         """
-        if not self._connection.is_started or self._news().is_trying_update:
+        if not self.connection.is_started or self.news().is_trying_update:
             return ""
-        if self._final.is_stopped:  # the script has run on, so only the checkpoint of the stop can be resumed
-            store = self._connection.store
-            newest = self._parts.newest
+        if self.final.is_stopped:  # the script has run on, so only the checkpoint of the stop can be resumed
+            store = self.connection.store
+            newest = self.parts.newest
             return "" if newest is None or store is None else _stored(store, newest.name)
         state = snapshot()
-        trust = Trust.COMPARED if self._comparisons.compared_at == state.global_step else Trust.NOT_COMPARED
-        part, size = self._parts.own_part(writers, state, trust=trust)
+        trust = Trust.COMPARED if self.comparisons.compared_at == state.global_step else Trust.NOT_COMPARED
+        part, size = self.parts.own_part(writers, state, trust=trust)
         self.attempts += 1
-        part = replace(part, last=True, alone=attempt or self.attempts, is_tagged=self._queue.has_ended)
-        return self._queue.write_and_wait(
-            self._parts.queued(part, size), partial(self._local_copy.await_store_alone, part)
+        part = replace(part, last=True, alone=attempt or self.attempts, is_tagged=self.queue.has_ended)
+        return self.queue.write_and_wait(
+            self.parts.queued(part, size), partial(self.local_copy.await_store_alone, part)
         )
 
     def claim(self, steps: int, view: ViewNumber) -> bool:
@@ -80,12 +70,12 @@ class LoneSave:
         Several workers may fail at the same time, but only one needs to save. So each tries to create the same file in
         the store, and the first to succeed does the saving.
         """
-        store = self._connection.store
-        if store is None or not self._connection.store_id:
+        store = self.connection.store
+        if store is None or not self.connection.store_id:
             return False
-        if self._final.is_stopped or self._news().is_trying_update:
+        if self.final.is_stopped or self.news().is_trying_update:
             return False
-        return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
+        return not _is_written_by_another(store, manifests.name_of(self.policy.started_at, steps, view))
 
 
 def _stored(store: CheckpointStore, name: str) -> str:

@@ -1,7 +1,7 @@
 """Selection of the tensors, metadata and file names that each process writes for a checkpoint."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Unpack
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
@@ -23,26 +23,24 @@ from orch_runtime.worker.checkpoint.write_queue import QueuedPart
 from orch_runtime.worker.state.snapshot import Snapshot
 
 
+@dataclass(eq=False, repr=False)
 class PartBuilder:
     """A builder that selects the tensors and metadata that this process writes for a checkpoint.
 
     Such a selection is called a *part*. The builder keeps the metadata of the latest part for later queries.
     """
 
-    def __init__(
-        self, policy: RetentionPolicy, agreement: SaveAgreement, measures: LoggedMetrics, news: Callable[[], News]
-    ) -> None:
-        self._policy = policy
-        self._agreement = agreement
-        self._measures = measures
-        self._news = news
-        self.decisions: Callable[[], DecisionEntries] = DecisionEntries  # returns further entries for a manifest
-        self._layout: LocalLayout | None = None  # None with one process
-        self._names: Sequence[str] = ()
-        self._script: ScriptEntries = {}
-        self._is_mean = False
-        self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
-        self._untagged: tuple[ViewNumber, int] | None = None  # the view and step of the newest untagged save
+    policy: RetentionPolicy
+    agreement: SaveAgreement
+    measures: LoggedMetrics
+    news: Callable[[], News]
+    decisions: Callable[[], DecisionEntries] = DecisionEntries  # returns further entries for a manifest
+    _layout: LocalLayout | None = None  # None with one process
+    _names: Sequence[str] = ()
+    _script: ScriptEntries = field(default_factory=ScriptEntries)
+    _is_mean: bool = False
+    _newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
+    _untagged: tuple[ViewNumber, int] | None = None  # the view and step of the newest untagged save
 
     def start(self, names: Sequence[str], script: ScriptEntries, layout: LocalLayout | None) -> None:
         """Record what all checkpoints need: the names of the models' tensors, and metadata about the script.
@@ -75,17 +73,17 @@ class PartBuilder:
         No tensor is copied.
         """
         metadata: SaveMetadata = {
-            **self._policy.run_metadata,
+            **self.policy.run_metadata,
             **self._script,
             **self.decisions(),
-            **self._measures.take(),
+            **self.measures.take(),
             **more,  # type: ignore[typeddict-item]  # mypy wants the optional keys, too
         }
-        if too_few := self._news().too_few:
+        if too_few := self.news().too_few:
             metadata["too_few_shards"] = too_few
         if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
             writers = writers.limited()
-        part, size = part_of(snapshot, writers, self._agreement.followed, metadata, self._names, self._layout)
+        part, size = part_of(snapshot, writers, self.agreement.followed, metadata, self._names, self._layout)
         self._newest = snapshot.global_step, replace(part, tensors={})
         return part, size
 
@@ -99,7 +97,7 @@ class PartBuilder:
 
     def whole(self, snapshot: Snapshot, view: ViewNumber) -> Part:
         """Return the checkpoint data that one worker would write if it saved all of `snapshot` by itself."""
-        return self.any_part(alone(WorkerId(""), view), snapshot, 0, self._policy.run_metadata)
+        return self.any_part(alone(WorkerId(""), view), snapshot, 0, self.policy.run_metadata)
 
     def reserve_untagged_names(self, view: ViewNumber, snapshot: Snapshot, *, last: bool = False) -> bool:
         """Try to reserve the default file names of a checkpoint for this save, and return whether that succeeded.
@@ -120,4 +118,4 @@ class PartBuilder:
 
         `copied_s` is the number of seconds that copying its tensors took.
         """
-        return QueuedPart(part, state_size, CostMetrics(self._policy.run_metadata, part, copied_s))
+        return QueuedPart(part, state_size, CostMetrics(self.policy.run_metadata, part, copied_s))

@@ -10,6 +10,8 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 
 from tenacity import Retrying, retry_if_exception, stop_before_delay, wait_exponential
 
@@ -50,37 +52,27 @@ class Abandoned(Exception):
     """The exception that stops the writing of a checkpoint that is no longer needed or cannot be completed."""
 
 
+@dataclass(eq=False, repr=False)
 class PartWriter:
     """The background thread that opens the checkpoint store and writes the checkpoint data that the worker queues.
 
-    The callback `start` returns the description of how the current run began. The callback `agreed_at` returns the
-    global step at which the members last found their states equal, or None if there is only one member.
+    The callback `start_record` returns the description of how the current run began. The callback `agreed_at` returns
+    the global step at which the members last found their states equal, or None if there is only one member.
     """
 
-    def __init__(
-        self,
-        connection: StoreConnection,
-        queue: WriteQueue,
-        schedule: SaveSchedule,
-        reporter: CheckpointReporter,
-        policy: RetentionPolicy,
-        news: Callable[[], News],
-        start: Callable[[], Start],
-        pool: PoolWriter,
-        before_part: Callable[[], None],
-        agreed_at: Callable[[], int | None],
-    ) -> None:
-        self._connection = connection
-        self._queue = queue
-        self._schedule = schedule
-        self._reporter = reporter
-        self._policy = policy
-        self._news = news
-        self._start = start
-        self._pool = pool
-        self._bases = BaseWriter(reporter.warn, alternates=policy.keep.last > 1)
-        self._before_part = before_part
-        self._agreed_at = agreed_at
+    connection: StoreConnection
+    queue: WriteQueue
+    schedule: SaveSchedule
+    reporter: CheckpointReporter
+    policy: RetentionPolicy
+    news: Callable[[], News]
+    start_record: Callable[[], Start]
+    pool: PoolWriter
+    before_part: Callable[[], None]
+    agreed_at: Callable[[], int | None]
+
+    def __post_init__(self) -> None:
+        self._bases = BaseWriter(self.reporter.warn, alternates=self.policy.keep.last > 1)
         self._thread: threading.Thread | None = None
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
@@ -101,34 +93,32 @@ class PartWriter:
         """
         if self._thread is None:
             return
-        self._queue.close()
-        self._connection.close()
+        self.queue.close()
+        self.connection.close()
         began = time.monotonic()
         while self._thread.is_alive():
-            left_s = min(self._queue.stalls_at(began), began + at_most_s) - time.monotonic()
+            left_s = min(self.queue.stalls_at(began), began + at_most_s) - time.monotonic()
             if left_s <= 0:
-                self._abandon()  # the script continues, and may change the tensors
+                # The script continues, and may change the tensors.
+                why = f"the store has not answered for {self.queue.patience_s:.0f} s"
+                self.queue.abandon(partial(self.reporter.failed, why=why))
                 return
             self._thread.join(left_s)
-
-    def _abandon(self) -> None:
-        why = f"the store has not answered for {self._queue.patience_s:.0f} s"
-        self._queue.abandon(lambda part: self._reporter.failed(part, why))
 
     def _run(self) -> None:
         reset_priority()
         compute_serially()
-        self._connection.open()
-        while (task := self._queue.next()) is not None:
+        self.connection.open()
+        while (task := self.queue.next()) is not None:
             if not isinstance(task, QueuedPart):
                 task()
             else:
-                self._before_part()
+                self.before_part()
                 began = time.thread_time()
                 self._write_queued(task)
                 self.cpu_s += time.thread_time() - began
                 del task  # it holds the memory of the copy
-                self._queue.part_done()
+                self.queue.part_done()
 
     def _write_queued(self, queued: QueuedPart) -> None:
         """Write this member's share of a checkpoint. One of the members then also writes the manifest.
@@ -144,7 +134,7 @@ class PartWriter:
                 self._write(part, size, costs)
             except Exception:
                 if part.last:
-                    self._queue.met_error()
+                    self.queue.met_error()
                 raise
 
         try:
@@ -153,16 +143,16 @@ class PartWriter:
         except Abandoned as why_not:
             logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
             if part.last:
-                self._reporter.failed(part, str(why_not), is_written=self._is_written)
-            self._schedule.missed()
+                self.reporter.failed(part, str(why_not), is_written=self._is_written)
+            self.schedule.missed()
             costs.failed(cost_metrics.GIVEN_UP)
         except Exception as error:  # noqa: BLE001 - training continues whatever a store plugin raises
-            self._reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
-            self._schedule.missed()
+            self.reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
+            self.schedule.missed()
             costs.failed(cost_metrics.reason_of(error))
         self._has_failed = has_failed
         if part.last:
-            self._queue.last_done(has_failed=has_failed)
+            self.queue.last_done(has_failed=has_failed)
         costs.end()
 
     def retry(self, act: Callable[[], None], patience_s: float = TRANSIENT_RETRY_S) -> None:
@@ -170,13 +160,13 @@ class PartWriter:
         try:
             act()
         except Exception as error:
-            if not (self._policy.retry_s and _is_transient_error(error)):
+            if not (self.policy.retry_s and _is_transient_error(error)):
                 raise
             Retrying(
                 retry=retry_if_exception(_is_transient_error),
                 wait=wait_exponential(multiplier=0.2, max=1.0),
-                stop=stop_before_delay(min(patience_s, self._policy.retry_s)),
-                before_sleep=lambda _: self._queue.made_progress(),
+                stop=stop_before_delay(min(patience_s, self.policy.retry_s)),
+                before_sleep=lambda _: self.queue.made_progress(),
                 reraise=True,
             )(act)
 
@@ -185,13 +175,13 @@ class PartWriter:
 
         Call this only from the thread that writes checkpoints. Raises Unreachable if the store cannot be opened.
         """
-        store = self._connection.for_writing()
-        self._cleanup = self._cleanup or CheckpointCleanup(store, self._policy.keep, self._start, self._agreed_at)
+        store = self.connection.for_writing()
+        self._cleanup = self._cleanup or CheckpointCleanup(store, self.policy.keep, self.start_record, self.agreed_at)
         return store, self._cleanup
 
     def _write(self, part: Part, state_size: int, costs: cost_metrics.CostMetrics) -> None:
         (store, cleanup) = self.opened()
-        queue = self._queue
+        queue = self.queue
         began = time.monotonic()
         if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name, last=queue.has_ended)):
             self._completed(existing, part)  # members that had to exit at the same time have saved the state
@@ -210,7 +200,7 @@ class PartWriter:
             self._is_written = True
         took = time.monotonic() - began
         queue.written(took)
-        self._schedule.written(began, took)
+        self.schedule.written(began, took)
         patience_s = max(PATIENCE_S + queue.joining_s, 10 * took)
         if not part.writers.has_part or part.manifest["owned"]:  # other members may have far more to write
             patience_s += state_size / JOINED_PER_S
@@ -221,14 +211,14 @@ class PartWriter:
             cleanup.add(part.name, manifest)
             costs.whole(manifests.own_bytes(manifest) + manifests.added_bytes(manifest))
             self._completed(part.name, part)
-            may_lack_best = self._policy.is_temporary and manifests.origins(manifest)
-            for text in warnings(cleanup.there, manifest, None if may_lack_best else self._policy.keep.best):
-                self._reporter.warn(text)
+            may_lack_best = self.policy.is_temporary and manifests.origins(manifest)
+            for text in warnings(cleanup.there, manifest, None if may_lack_best else self.policy.keep.best):
+                self.reporter.warn(text)
             _tidy(store, cleanup, part.name, replaced)
 
     def _write_own(self, store: CheckpointStore, cleanup: CheckpointCleanup, part: Part) -> None:
         def check() -> None:
-            self._check(part, self._news())
+            self._check(part, self.news())
 
         def find_room(uploads: int) -> None:
             self._await_room(cleanup, part, uploads)
@@ -236,7 +226,7 @@ class PartWriter:
         if part.last:
             failpoints.reach("final-part", manifests.step_of(part.name) or 0)
         try:
-            pooled = self._pool.write(store, part, check, find_room)
+            pooled = self.pool.write(store, part, check, find_room)
             reduced = self._bases.write(store, part, check, find_room)
         except (TensorChanged, BaseLost) as error:
             if not part.last:  # for the final checkpoint, another member may yet write this part
@@ -268,7 +258,7 @@ class PartWriter:
         """
         until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
-            news = self._news()  # before listing the store, as in `_await_parts`
+            news = self.news()  # before listing the store, as in `_await_parts`
             if manifests.at_least_as_new(store, name, last=True):
                 return False
             self._check(part, news)
@@ -278,9 +268,9 @@ class PartWriter:
         return False
 
     def _completed(self, name: str, part: Part) -> None:
-        self._queue.completed(name, part)
+        self.queue.completed(name, part)
         if part.rank == 0:
-            self._reporter.saved(name, part.save_request)
+            self.reporter.saved(name, part.save_request)
 
     def _retry_if_full[T](self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
         """Call `act`. If the disk has filled up since the last check, make room and call it once more."""
@@ -303,7 +293,7 @@ class PartWriter:
             return
         # Other members may have to write their blocks whole, and cannot make room for that. So count on the bases only
         # if another checkpoint can make up for this one. That one then asks for all the room that it may need.
-        counts_on_bases = not (part.last or self._has_failed or self._policy.keep.best)
+        counts_on_bases = not (part.last or self._has_failed or self.policy.keep.best)
         shared = part.pooled_size + (block_index.total_bytes(part.manifest) if counts_on_bases else 0)
         cleanup.make_room(state_size - min(shared, cleanup.reusable), full=full)
 
@@ -321,7 +311,7 @@ class PartWriter:
         while cleanup.lacks(size):
             if time.monotonic() > until:
                 raise NoRoom(cleanup.why_not(size))
-            self._check(part, self._news())
+            self._check(part, self.news())
             time.sleep(POLL_S)
 
     def _check(self, part: Part, news: News, missing: Sequence[WorkerId] = ()) -> None:
@@ -329,8 +319,8 @@ class PartWriter:
 
         Each call also restarts the timeout that detects a stalled store.
         """
-        self._queue.made_progress()
-        if why := self._queue.why_abandoned(part) or why_given_up(part.save_request, missing, news, last=part.last):
+        self.queue.made_progress()
+        if why := self.queue.why_abandoned(part) or why_given_up(part.save_request, missing, news, last=part.last):
             raise Abandoned(why)
 
     def _await_parts(self, store: CheckpointStore, part: Part, patience_s: float) -> bool:
@@ -344,8 +334,8 @@ class PartWriter:
         polls = itertools.count(1)
         spare = SpareUnits(store, part, lambda: self._check_final_state(part))
         while True:
-            news = self._news()  # before listing the store: a member that is gone by now writes nothing afterwards
-            has_final_state = part.last and self._queue.make_final_part is not None
+            news = self.news()  # before listing the store: a member that is gone by now writes nothing afterwards
+            has_final_state = part.last and self.queue.make_final_part is not None
             if not (part.is_first or has_final_state):
                 return False
             is_standby = has_final_state and left_to(part.writers, (), news) is None  # an earlier member is alive
@@ -379,8 +369,8 @@ class PartWriter:
 
     def _check_final_state(self, part: Part) -> None:
         """Raise Abandoned if the final checkpoint should be given up, or if the script may have changed its tensors."""
-        self._check(part, self._news())
-        if self._queue.make_final_part is None:
+        self._check(part, self.news())
+        if self.queue.make_final_part is None:
             raise Abandoned("a member is gone, and the script has continued before its share was written")
 
     def _take_over(self, store: CheckpointStore, part: Part, orphaned: Sequence[int]) -> None:
@@ -396,7 +386,7 @@ class PartWriter:
             raise Abandoned(why)
         awaited = [part.writers.workers[index] for index in absent if index != part.writers.index]
         self._check(part, news, () if can_take_over else awaited)
-        if self._queue.alone is not None and self._queue.alone is not part:
+        if self.queue.alone is not None and self.queue.alone is not part:
             raise Abandoned("this worker must exit, and saves the whole state instead")
 
     def _why_incomplete(self, store: CheckpointStore, part: Part, absent: Sequence[int]) -> str:
@@ -404,9 +394,9 @@ class PartWriter:
 
         `absent` has the indices of the members whose shares are missing.
         """
-        if part.writers.index in absent and (why := self._reporter.why_unwritten(part)):
+        if part.writers.index in absent and (why := self.reporter.why_unwritten(part)):
             return why
-        final = None if part.last else self._queue.final_part()
+        final = None if part.last else self.queue.final_part()
         if final is None or (final.name, final.writers) != (part.name, part.writers):
             return ""
         ahead = {*absent} - {*missing(store, final)}  # members write in order, so check the earlier save again
@@ -419,7 +409,7 @@ class PartWriter:
         Another process of this worker may have noticed that already and skipped its own file. The caller should then
         stop waiting for that file.
         """
-        queue = self._queue
+        queue = self.queue
         if part is not queue.alone and queue.heir_of is None:
             return False
         name = part.name if queue.heir_of is None else queue.heir_of[0]
@@ -432,17 +422,17 @@ class PartWriter:
 
         Raises Abandoned if the script continues meanwhile, because it may then change the tensors.
         """
-        make = self._queue.make_final_part
+        make = self.queue.make_final_part
 
         def check() -> None:
-            self._check(part, self._news())
-            if self._queue.make_final_part is None:
+            self._check(part, self.news())
+            if self.queue.make_final_part is None:
                 raise Abandoned(f"{part.writers.workers[index]} is gone, and its part is missing")
 
         if make is not None:
             logger.info("event=part-taken-over name=%s of=%s", part.name, part.writers.workers[index])
             other = make(index)
-            write(store, other, check, self._pool.write(store, other, check, lambda _: None))
+            write(store, other, check, self.pool.write(store, other, check, lambda _: None))
         check()
 
 

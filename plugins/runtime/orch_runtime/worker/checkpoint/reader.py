@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import chain
 
 from torch import Tensor
@@ -38,29 +39,22 @@ ScriptSharder = Callable[[Manifest, Mapping[str, Sequence[int]], bool], Mapping[
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointReader:
     """The part of a worker that finds and loads checkpoints. Used by the script's thread."""
 
-    def __init__(
-        self,
-        connection: StoreConnection,
-        policy: RetentionPolicy,
-        news: Callable[[], News],
-        ranks: LocalRanks,
-        elsewhere: OtherPlaces,
-    ) -> None:
-        self._connection = connection
-        self._policy = policy
-        self._news = news
-        self._ranks = ranks
-        self._elsewhere = elsewhere
-        self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
-        self._not_chosen = ""  # why `NEWEST` does not stand for the newest checkpoint
-        self.in_doubt: set[str] = set()  # as of the last listing
-        self._marked_compared: set[str] = set()  # likewise
-        self._damage: KnownDamage | None = None  # likewise
-        self.decided: Callable[[], Mapping[str, str]] = dict  # returns the run's decisions, which name damaged blocks
-        self.verifies_blocks = False  # for a process without a replacement that could choose another checkpoint
+    connection: StoreConnection
+    policy: RetentionPolicy
+    news: Callable[[], News]
+    ranks: LocalRanks
+    elsewhere: OtherPlaces
+    error: str = ""  # why :meth:`read` found nothing although a checkpoint may exist
+    _not_chosen: str = ""  # why `NEWEST` does not stand for the newest checkpoint
+    in_doubt: set[str] = field(default_factory=set)  # as of the last listing
+    _marked_compared: set[str] = field(default_factory=set)  # likewise
+    _damage: KnownDamage | None = None  # likewise
+    decided: Callable[[], Mapping[str, str]] = dict  # returns the run's decisions, which name damaged blocks
+    verifies_blocks: bool = False  # for a process without a replacement that could choose another checkpoint
 
     def read(
         self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
@@ -83,7 +77,7 @@ class CheckpointReader:
             time.sleep(AGAIN_S)
             store, present = self._list(names)
         candidates = [] if store is None else [*self._candidates(store, present, names)]
-        per_rank = self._ranks.gather("listing checkpoints", (store is not None, candidates, self.error))
+        per_rank = self.ranks.gather("listing checkpoints", (store is not None, candidates, self.error))
         self.error = next((error for *_, error in per_rank if error), "")
         if store is None or not all(is_open for is_open, *_ in per_rank):
             return None
@@ -96,7 +90,7 @@ class CheckpointReader:
                 continue
             if not self.is_of_other_code(stored.manifest):
                 _check_model(stored, model)
-            if NEWEST in names and stored.manifest["seed"] != self._policy.run_metadata["seed"]:
+            if NEWEST in names and stored.manifest["seed"] != self.policy.run_metadata["seed"]:
                 seed = stored.manifest["seed"]
                 how = f"give --seed {seed}, or ORCH_SEED={seed} to plain Python"
                 raise ConfigurationError(f"checkpoint {name} was written with seed {seed}: {how}")
@@ -114,7 +108,7 @@ class CheckpointReader:
         The leader remembers only a few names, so it forgets the inherited ones as this run writes checkpoints. All
         processes of a worker must iterate together.
         """
-        own = [name for name in tried if manifests.run_of(name) == self._policy.run_id]
+        own = [name for name in tried if manifests.run_of(name) == self.policy.run_id]
         if not own:
             return
         names: Sequence[str] = ()
@@ -122,17 +116,15 @@ class CheckpointReader:
             stored = runs.read(store)
             start = next((entry.start for name in own if (entry := stored.entries[name]).start is not None), None)
             names = () if start is None else stored.run(start).names
-        older = [
-            name for name in reversed(names) if name not in tried and manifests.run_of(name) != self._policy.run_id
-        ]
-        yield from self._ranks.gather("listing older checkpoints", older)[0]
+        older = [name for name in reversed(names) if name not in tried and manifests.run_of(name) != self.policy.run_id]
+        yield from self.ranks.gather("listing older checkpoints", older)[0]
 
     def _explain(self, passed_over: str) -> None:
         """Print the message `passed_over`, which says why this worker has skipped a checkpoint when resuming.
 
         It is not reported as a warning of the job, because another worker may still be able to load that checkpoint.
         """
-        if passed_over and not self._ranks.rank:
+        if passed_over and not self.ranks.rank:
             print(f"orch: {passed_over}", file=sys.stderr, flush=True)
 
     def _load(
@@ -158,7 +150,7 @@ class CheckpointReader:
             raise ConfigurationError(f"your script cannot resume from checkpoint {name}: {error}") from error
         except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good
             why = str(error) or type(error).__name__
-        if why := next(filter(None, self._ranks.gather(f"reading checkpoint {name}", why)), ""):
+        if why := next(filter(None, self.ranks.gather(f"reading checkpoint {name}", why)), ""):
             self.error = why
             logger.warning("event=checkpoint-unreadable name=%s why=%r", name, why)
             cost_metrics.failed(cost_metrics.UNREADABLE)
@@ -196,7 +188,7 @@ class CheckpointReader:
             return None
         for name in self._candidates(store, present, names):
             with suppress(KeyError, MalformedMessage):  # `read` reports the damage
-                start = starts.read(store, starts.key_of(Start(self._policy.run_id)))
+                start = starts.read(store, starts.key_of(Start(self.policy.run_id)))
                 return manifests.read(store, name), start is not None and start.goes_back
         return None
 
@@ -204,7 +196,7 @@ class CheckpointReader:
         """Return whether the job went back to its final checkpoint `stored` only to rerun the code after training."""
         is_named = any(
             (rollback.reason, rollback.checkpoint) == (REPEATS_END, stored.name)
-            for rollback in self._news().rollbacks[-1:]
+            for rollback in self.news().rollbacks[-1:]
         )
         return is_named and bool(stored.snapshot.end_reason)
 
@@ -214,20 +206,20 @@ class CheckpointReader:
 
     def is_foreign(self, stored: Stored) -> bool:
         """Return whether another run wrote the checkpoint, possibly with another script."""
-        return bool(stored.manifest["started_at"] != self._policy.started_at)
+        return bool(stored.manifest["started_at"] != self.policy.started_at)
 
     def is_of_other_code(self, manifest: Manifest) -> bool:
         """Return whether the checkpoint with this `manifest` may come from a different version of the script.
 
         That is possible if another run wrote it, or if `orch update` has since replaced this run's code or arguments.
         """
-        run_metadata = self._policy.run_metadata
+        run_metadata = self.policy.run_metadata
         is_updated = "code" in run_metadata and (
             manifest.get("code") != run_metadata["code"]
             or manifest.get("args") != run_metadata["args"]
             or manifest.get("code_since") != run_metadata["code_since"]
         )
-        return is_updated or manifest["started_at"] != self._policy.started_at
+        return is_updated or manifest["started_at"] != self.policy.started_at
 
     def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
         """Return the name of a checkpoint that this run has saved after more than `steps` steps.
@@ -235,10 +227,10 @@ class CheckpointReader:
         Checkpoints from views before the view number `ended_in` are ignored. Returns "" if no checkpoint is found, or
         if the store cannot be read.
         """
-        if (store := self._connection.store) is None:
+        if (store := self.connection.store) is None:
             return ""
         try:
-            return manifests.at_least_as_new(store, manifests.name_of(self._policy.started_at, steps + 1, ended_in))
+            return manifests.at_least_as_new(store, manifests.name_of(self.policy.started_at, steps + 1, ended_in))
         except Exception as error:  # noqa: BLE001 - a store error: then no newer state is known
             logger.warning("event=checkpoints-unreadable why=%r", str(error) or type(error).__name__)
             return ""
@@ -250,17 +242,17 @@ class CheckpointReader:
         from the death of all its workers, they are used like any other, because failures must not change the result.
         """
         if NEWEST not in names:
-            run = self._policy.run_id
-            rollbacks = self._news().rollbacks
+            run = self.policy.run_id
+            rollbacks = self.news().rollbacks
             return reversed(ancestry.after_failure(run, names, present, self.in_doubt, rollbacks))
         try:
             stored_runs = runs.read(store)
         except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
             self.error = str(error) or type(error).__name__
             return ()
-        if self._policy.of_command is not None:
+        if self.policy.of_command is not None:
             stored_runs = stored_runs.of(
-                starts.start_of("", self._policy.run_metadata, ()).recipe, strictly=self._policy.of_command
+                starts.start_of("", self.policy.run_metadata, ()).recipe, strictly=self.policy.of_command
             )
         self.error = stored_runs.damaged
         self._not_chosen = stored_runs.passed_over(stored_runs.next or stored_runs.meant)
@@ -272,7 +264,7 @@ class CheckpointReader:
         A host that has just been preempted may still be sending it to the host that submitted the job.
         """
         is_missing = bool(names) and names[-1] not in (*present, NEWEST)
-        return is_missing and self._elsewhere.submit_host is not None and not self._news().living
+        return is_missing and self.elsewhere.submit_host is not None and not self.news().living
 
     def _list(self, names: Sequence[str]) -> tuple[CheckpointStore | None, Sequence[str]]:
         """Return the store and the names of its complete checkpoints, or None and no names if that fails.
@@ -283,7 +275,7 @@ class CheckpointReader:
         until = time.monotonic() + STORE_WAIT_S
         while True:
             try:
-                store = self._elsewhere.around(self._connection.for_reading(), names[-1] if names else "")
+                store = self.elsewhere.around(self.connection.for_reading(), names[-1] if names else "")
                 keys = [*store.list("")]
                 present = sorted(manifests.whole(keys), key=manifests.age_of)
                 self.in_doubt = doubts.among(present, keys)
@@ -293,7 +285,7 @@ class CheckpointReader:
             except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
                 self.error = str(error) or type(error).__name__
                 logger.warning("event=checkpoints-unreadable why=%r", self.error)
-                if isinstance(error, ConfigurationError) or self._news().living or time.monotonic() > until:
+                if isinstance(error, ConfigurationError) or self.news().living or time.monotonic() > until:
                     return None, ()
             time.sleep(AGAIN_S)
 

@@ -157,14 +157,13 @@ def part_of(
         tensors |= dict(zip(state_keys, state.tensors, strict=True))
         shards.append((state.header, state_keys))
     name = manifests.name_of(metadata["started_at"], snapshot.global_step, writers.view)
-    owned = sorted(snapshot.owned)
     manifest: DraftManifest = {
         "format": manifests.FORMAT,
         "step": snapshot.step,
         **metadata,  # type: ignore[typeddict-item]  # mypy wants the optional keys, too
         "header": blob.header,
         "tensors": keys,
-        "owned": owned,
+        "owned": sorted(snapshot.owned),
     }
     part = Part(
         name, save_request, writers, tensors, shards, manifest, names=names, requires_grad=header["requires_grad"]
@@ -174,8 +173,8 @@ def part_of(
     part = part if layout is None else _of_process(part, layout, like_of)
     chosen = sorted(pooled_tensors.choose(snapshot.state.header, names, sizes, len(snapshot.state.tensors)))
     pooled = [keys[index] for index in chosen if keys[index] in part.tensors and blob.tensors[index].numel()]
-    part = replace(part, alignment=snapshot.alignment)
-    part = replace(part, ready=ready, pooled=pooled, pooled_size=sum(sizes[index] for index in chosen))
+    pooled_size = sum(sizes[index] for index in chosen)
+    part = replace(part, alignment=snapshot.alignment, ready=ready, pooled=pooled, pooled_size=pooled_size)
     return part, sum(sizes) + block_index.total_bytes(manifest)
 
 

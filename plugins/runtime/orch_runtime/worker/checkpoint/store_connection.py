@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass, field
 
 from tenacity import Retrying, retry_if_not_result, sleep_using_event, wait_exponential
 
@@ -25,6 +26,7 @@ PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class StoreConnection:
     """A worker's checkpoint store, which the writer thread opens so that a hung store cannot block the script.
 
@@ -33,31 +35,24 @@ class StoreConnection:
     folder.
     """
 
-    def __init__(
-        self,
-        open_store: Callable[[], CheckpointStore] | None,
-        changed: threading.Condition,
-        *,
-        one_host: bool,
-        is_shared: bool = False,
-    ) -> None:
-        self._open_store = open_store
-        self._changed = changed
-        self._one_host = one_host
-        self._is_shared = is_shared
-        self._is_opening = False  # possibly for longer than OPENING_S
-        self.store: CheckpointStore | None = None
-        self.store_id: int | None = None  # equal for members that see the same store; 0: unusable; None: not known yet
-        self.error = ""  # why `store_id` is 0
-        self.refusal = ""  # the error, if it is permanent until the user changes something
-        self.on_reopened: Callable[[int], None] = lambda store_id: None
-        self.on_warning: Callable[[str], None] = lambda text: None
-        self._closed = threading.Event()
+    open_store: Callable[[], CheckpointStore] | None
+    changed: threading.Condition
+    _: KW_ONLY
+    one_host: bool
+    is_shared: bool = False
+    store: CheckpointStore | None = None
+    store_id: int | None = None  # equal for members that see the same store; 0: unusable; None: not known yet
+    error: str = ""  # why `store_id` is 0
+    refusal: str = ""  # the error, if it is permanent until the user changes something
+    on_reopened: Callable[[int], None] = lambda store_id: None
+    on_warning: Callable[[str], None] = lambda text: None
+    _is_opening: bool = False  # possibly for longer than OPENING_S
+    _closed: threading.Event = field(default_factory=threading.Event)
 
     @property
     def is_configured(self) -> bool:
         """Whether the job has a checkpoint store."""
-        return self._open_store is not None
+        return self.open_store is not None
 
     @property
     def is_started(self) -> bool:
@@ -92,20 +87,20 @@ class StoreConnection:
         self._is_opening = True
         store_id, error = self._try_open()
         self._is_opening = False
-        with self._changed:
+        with self.changed:
             is_late = self.store_id == 0
             if not self.store_id:
                 self.store_id = store_id
                 self.error = error
-            self._changed.notify_all()
+            self.changed.notify_all()
         if store_id and is_late:
             self.on_reopened(store_id)
         return bool(store_id)
 
     def await_id(self) -> int:
         """Wait up to `OPENING_S` for :meth:`open`, and return the store's id, or 0 if the store is unusable."""
-        with self._changed:
-            if not self._changed.wait_for(lambda: self.store_id is not None, OPENING_S):
+        with self.changed:
+            if not self.changed.wait_for(lambda: self.store_id is not None, OPENING_S):
                 self.store_id = 0
                 self.error = f"the store has not answered for {OPENING_S:.0f} s"
             return self.store_id or 0
@@ -129,23 +124,23 @@ class StoreConnection:
         return store
 
     def _reopen(self) -> CheckpointStore:
-        if self._open_store is None:
+        if self.open_store is None:
             raise ConfigurationError("this job has no store for checkpoints")
         if self._is_opening:
             raise TimeoutError(self.error)
-        return self._open_store()
+        return self.open_store()
 
     def _try_open(self) -> tuple[int, str]:
         """Open the store. Return its id and "", or 0 and the error message."""
-        assert self._open_store is not None
+        assert self.open_store is not None
         try:
-            store = self._open_store()
-            store_id = 1 if self._one_host else _identity(store)
-            if not self._one_host and self._is_shared:
+            store = self.open_store()
+            store_id = 1 if self.one_host else _identity(store)
+            if not self.one_host and self.is_shared:
                 _try_writing(store)
         except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
             why = str(error) or type(error).__name__
-            self.refusal = why if self._is_shared and _is_refusal(error) else ""
+            self.refusal = why if self.is_shared and _is_refusal(error) else ""
             if why != self.error:
                 logger.warning("event=no-checkpoints why=%r", why)
                 cost_metrics.failed(cost_metrics.reason_of(error))

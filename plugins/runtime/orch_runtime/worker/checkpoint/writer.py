@@ -23,7 +23,7 @@ They rely on these classes:
 * `WriteQueue` passes that data to the writer thread, which `PartWriter` runs.
 * `StoreConnection` opens the store, and `LocalCopy` saves to the job's folder if the store fails at the end.
 * `ComparisonRecord` remembers when the members last found their states equal.
-* `RunRecord` records how the run began, and `Annotations` queues such small writes.
+* `Annotations` records how the run began, and queues other small writes.
 * `CheckpointReporter` tells the leader the results.
 
 If a worker has several processes, all of them make the same calls. They wait for each other in `open`, `start` and
@@ -68,7 +68,6 @@ from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
 from orch_runtime.worker.checkpoint.reader import CheckpointReader
 from orch_runtime.worker.checkpoint.reporter import CheckpointReporter, ReadUnwritten, UpdateStatus
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
-from orch_runtime.worker.checkpoint.run_record import RunRecord
 from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
 from orch_runtime.worker.checkpoint.write_queue import WriteQueue
@@ -141,11 +140,10 @@ class CheckpointWriter:
             before_part,
             lambda: self.comparisons.agreed_with_peers_at,
         )
-        self._annotations = Annotations(self._writer, self._queue, self._reporter.warn)
+        self._annotations = Annotations(self._writer, self._queue, self._reporter.warn, self.measures, news)
         local_copy = LocalCopy(
             elsewhere.folder_of_copies, self._queue, self._annotations, self._ranks, news, self._reporter.warn
         )
-        self._run_record = RunRecord(self._annotations, self.measures, self._start_record, news)
         self.comparisons = ComparisonRecord(self._annotations)
         self.parts = PartBuilder(policy, self._agreement, self.measures, news)
         self.final = FinalCheckpoint(
@@ -160,7 +158,6 @@ class CheckpointWriter:
             self._pool,
             self._memory,
             worker,
-            elsewhere,
         )
         self.lone = LoneSave(
             self._connection, self._queue, self.parts, self.comparisons, local_copy, policy, news, self.final
@@ -272,7 +269,7 @@ class CheckpointWriter:
         self.comparisons.enter_view(plan)
         if self._connection.is_started:
             self._agreement.enter(plan)
-            self._run_record.enter_view(plan, self._ranks.rank)
+            self._annotations.enter_view(plan, self._ranks.rank)
 
     def save_vote(
         self,
@@ -337,7 +334,7 @@ class CheckpointWriter:
             if self._connection.is_configured and not self._connection.store_id:
                 self._reporter.unsaved(save_request, self._connection.error)
         self._agreement.decide(save_request, ended_in)
-        self._run_record.update()
+        self._annotations.record_run()
 
     def _start_record(self) -> Start:
         rollbacks = self._news().rollbacks
@@ -354,7 +351,7 @@ class CheckpointWriter:
 
         This member's share of the training state is copied, and is then written in the background.
         """
-        self._run_record.update()
+        self._annotations.record_run()
         if snapshot is None:
             return
         self._schedule.clear_pending()
