@@ -127,7 +127,7 @@ def apply(bridge, step):
 
 
 def test_a_joiner_applies_the_received_training_state_and_then_the_results_of_later_steps_in_order(members, follow):
-    bridge = follow(members)._bridge
+    bridge = follow(members).bridge
     assert members[1].asked() is None
     members[1].send_state(5)
     for step in (5, 6):
@@ -159,7 +159,7 @@ def test_a_joiner_whose_source_dies_asks_another_member_only_for_the_missing_ste
     members[1].send_state(5)
     members[1].send_results(5)
     wait_until(lambda: following.follower.had == 5)
-    install(following._bridge, 5)
+    install(following.bridge, 5)
     members[1].hang_up()
     assert members[0].asked() == 5
     for step in (5, 6):
@@ -204,7 +204,7 @@ def test_a_joiner_told_to_stop_catching_up_while_it_connects_ends_its_receiver_t
 
 def test_a_joiner_is_not_caught_up_while_results_are_still_arriving(members, follow):
     """If the joiner were admitted now, all members would wait for the rest of the transfer."""
-    bridge = follow(members[:1])._bridge
+    bridge = follow(members[:1]).bridge
     members[0].asked()
     members[0].send_state(5)
     members[0].send_results(5)
@@ -231,7 +231,7 @@ def test_a_joiner_that_is_told_it_is_too_slow_stops_catching_up_and_waits_for_ad
     following._thread.join(HANG_S)
     assert not following.follower.must_keep_catching_up(is_caught_up=False)
     assert not following.follower.lost
-    assert following._bridge.read().position.applied is None
+    assert following.bridge.read().position.applied is None
 
 
 @pytest.mark.parametrize(("least", "spare"), [(20, 0), (0, 20)])  # one step's results have 12
@@ -240,7 +240,7 @@ def test_a_joiner_queues_only_a_bounded_amount_of_step_results_while_its_script_
 ):
     monkeypatch.setattr(module, "ARRIVED_BYTES", least)
     monkeypatch.setattr(module, "spare_bytes", lambda: spare)
-    bridge = follow(members[:1])._bridge
+    bridge = follow(members[:1]).bridge
     members[0].asked()
     members[0].send_state(5)
     for step in range(5, 9):

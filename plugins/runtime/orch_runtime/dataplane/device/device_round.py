@@ -18,13 +18,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 
 import torch
 from torch import Tensor
 
-from orch_core.contracts.errors import MalformedMessage, ViewBroken
+from orch_core.contracts.errors import ViewBroken
 from orch_runtime.dataplane.device.collective import Collective
 from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.dataplane.device.wait_thread import Job, WaitThread, nothing
@@ -34,7 +35,7 @@ from orch_runtime.dataplane.reduce.widening import is_single
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
 from orch_runtime.dataplane.tensors.scattered import whole
 from orch_runtime.dataplane.tensors.side_stream import moment, pinned
-from orch_runtime.dataplane.wire.peer_group import JSON_LIMIT
+from orch_runtime.dataplane.wire.peer_group import header_buffer
 from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Kind
 from orch_runtime.dataplane.wire.tree_exchange import AllGather
 from orch_runtime.protocol.sharding import reduction_routes
@@ -46,6 +47,7 @@ BACK = 1
 AHEAD = 2  # how many later buckets are copied to the host while one bucket crosses the links
 
 
+@dataclass(eq=False, repr=False)
 class Island:
     """A scheduler that makes all `members` of a process group issue their collective calls in the same order and step.
 
@@ -57,21 +59,15 @@ class Island:
     layers would not do: FSDP, for example, reduces the root module's layers last, even the model's output layer.
     """
 
-    def __init__(
-        self,
-        islands: Sets,
-        members: tuple[int, ...],
-        collective: Collective | None,
-        wait_thread: WaitThread,
-    ) -> None:
-        self.islands = islands
-        self.members = members
-        self.collective = collective
-        self._wait_thread = wait_thread
-        self._absent = self._lag = 0
-        self._buckets: Sequence[int] = ()
-        self._order: deque[tuple[int, int]] = deque()
-        self._ready: dict[tuple[int, int], Job] = {}
+    islands: Sets
+    members: tuple[int, ...]
+    collective: Collective | None
+    wait_thread: WaitThread
+    _absent: int = 0
+    _lag: int = 0
+    _buckets: Sequence[int] = ()
+    _order: deque[tuple[int, int]] = field(default_factory=deque)
+    _ready: dict[tuple[int, int], Job] = field(default_factory=dict)
 
     def begin(self, context: RoundContext, buckets: Sequence[int], filled: Sequence[int] = ()) -> None:
         """Send the messages with which the members of this process group begin a step's gradient exchange.
@@ -83,12 +79,11 @@ class Island:
         group = context.group
         is_alone = len(self.islands) == 1
         assert group is not None
-        absent = len(self.members) - 1
         self._buckets = buckets
         self._lag = 0 if is_alone else AHEAD
-        self._absent = absent
-        if isinstance(self._wait_thread, OrderedCalls):
-            self._wait_thread.hold()
+        self._absent = len(self.members) - 1
+        if isinstance(self.wait_thread, OrderedCalls):
+            self.wait_thread.hold()
             self._lag = 0 if is_alone else len(buckets)  # or a bucket on the links would hold up later calls
         elif not is_alone:
             filled = ()  # islands that wait for each other's buckets must all have one order
@@ -126,9 +121,7 @@ class Island:
 
     def _answered(self, member: int, mark: int, header: Header) -> Fill:
         check_mark(mark, member, header)
-        if header.length > JSON_LIMIT:
-            raise MalformedMessage(f"{header.key} has {header.length} bytes, more than {JSON_LIMIT}")
-        proposal = bytearray(header.length)
+        proposal = header_buffer(header)
         yield [memoryview(proposal)] if proposal else ()
         if proposal:
             self._arrange(proposal)
@@ -140,7 +133,7 @@ class Island:
 
     def _submit_ready(self) -> None:
         while not self._absent and self._order and self._order[0] in self._ready:
-            self._wait_thread.give(self._ready.pop(self._order.popleft()))
+            self.wait_thread.give(self._ready.pop(self._order.popleft()))
 
 
 class DeviceRound:

@@ -70,7 +70,7 @@ class Pieces(PartialSums):
 
         The result is always True, which tells the caller that the tensor's memory must not be reused.
         """
-        self._sums[leaf(shard)] = value
+        self.sums[leaf(shard)] = value
         return True
 
 

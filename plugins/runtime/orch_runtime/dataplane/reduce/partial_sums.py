@@ -30,13 +30,9 @@ class PartialSums:
 
     def __init__(self, shards: int) -> None:
         self._shards = shards
-        self._sums: dict[Subtree, Value] = {}
+        self.sums: dict[Subtree, Value] = {}
         self._own: set[Subtree] = set()  # sums whose memory nothing else uses, so they can be added to in place
         self.factors: dict[int, float] = {}
-
-    @property
-    def sums(self) -> dict[Subtree, Value]:
-        return self._sums
 
     def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
         """Add the tensor `value` of `shard` to this member's sums. Return whether its memory is still in use here.
@@ -49,9 +45,9 @@ class PartialSums:
         contribution = value
         while (addition := parent(subtree, self._shards)) is not None:
             sibling = addition.right if subtree == addition.left else addition.left
-            if sibling not in self._sums:
+            if sibling not in self.sums:
                 break
-            value, other = self._operands(subtree, value, sibling, self._sums.pop(sibling))
+            value, other = self._operands(subtree, value, sibling, self.sums.pop(sibling))
             if isinstance(value, Scattered):
                 assert isinstance(other, Scattered)
                 value = value.add_(other) if subtree == addition.left else other.add_(value)
@@ -63,14 +59,14 @@ class PartialSums:
             self._own.discard(sibling)
             subtree = addition.subtree
             owns_memory = True
-        self._sums[subtree] = value
+        self.sums[subtree] = value
         if owns_memory:
             self._own.add(subtree)
         return value is contribution
 
     def with_(self, shard: Shard, value: Tensor) -> dict[Subtree, Value]:
         """Return this member's sums as they would be after adding `value` for `shard`, without storing them."""
-        sums = {**self._sums, leaf(shard): value}
+        sums = {**self.sums, leaf(shard): value}
         for left, right, subtree in joined(sums, self._shards)[0]:
             first, second = (
                 whole(self._addable(operand, sums.pop(operand))).to(value.device) for operand in (left, right)
@@ -80,8 +76,8 @@ class PartialSums:
 
     def offload(self) -> None:
         """Move all partial sums but the newest from their device to the host. They move back when needed."""
-        for subtree, value in [*self._sums.items()][:-1]:
-            self._sums[subtree] = whole(value).cpu()
+        for subtree, value in [*self.sums.items()][:-1]:
+            self.sums[subtree] = whole(value).cpu()
 
     def _operands(self, subtree: Subtree, value: Value, sibling: Subtree, other: Value) -> tuple[Value, Value]:
         """Return the gradient sums `value` and `other`, converted so that they can be added to each other.
@@ -103,10 +99,10 @@ class PartialSums:
 
         Raises StrategyError if the tensor of a shard to keep has already been added to that of a shard to discard.
         """
-        for subtree in list(self._sums):
+        for subtree in list(self.sums):
             wanted = sum(shard in shards for shard in range(subtree.lo, subtree.hi))
             if wanted == 0:
-                del self._sums[subtree]
+                del self.sums[subtree]
                 self._own.discard(subtree)
             elif wanted < subtree.hi - subtree.lo:
                 raise StrategyError(f"the partial of shards {subtree.lo} to {subtree.hi - 1} was dealt to two members")

@@ -66,9 +66,8 @@ class GradientBuckets:
         self._global_step = global_step
         self.trained.open(global_step, parameters)
         if self.strategy.is_mean and (dtypes := [parameter.dtype for parameter in parameters]) != self._dtypes:
-            layout = self.layout.with_dtypes_of(parameters)
+            self.layout = self.layout.with_dtypes_of(parameters)
             self._dtypes = dtypes
-            self.layout = layout
         self._rearrange(self.layout.buckets)
 
     def rounds(self, layout: Layout, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:

@@ -78,9 +78,8 @@ class MeanRound:
 
     def drop_partials(self) -> None:
         """Free the partial sums, which no member needs once the step is applied."""
-        partials = PartialSums(self._shards)
         self._round = None
-        self.partials = partials
+        self.partials = PartialSums(self._shards)
 
     def close(self) -> None:
         self.drop_partials()

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -28,55 +28,51 @@ from orch_runtime.protocol.sharding.route_trees import choose_trees, flat_group
 OTHER_OPERATIONS = frozenset({Kind.EVALUATION, Kind.UPDATE, Kind.ALIGNMENT})
 
 
+@dataclass(eq=False, repr=False)
 class MemberExchange:
     """The connections and routes of the current view, and the operations of a step that use them."""
 
-    def __init__(
-        self,
-        buckets: GradientBuckets,
-        strategy_name: str,
-        options: TransportOptions,
-        default_routes: GradientSync[Tensor] | None,
-    ) -> None:
-        self._buckets = buckets
-        self._strategy_name = strategy_name
-        self._options = options
-        self._default_routes = default_routes
+    buckets: GradientBuckets
+    strategy_name: str
+    options: TransportOptions
+    default_routes: GradientSync[Tensor] | None
+
+    def __post_init__(self) -> None:
         self._routes = flat_group(1)
         self._most_members = 1  # of any view so far
-        self.transport = Transport(None, buckets.layout.device, options)
-        self.overlap = Overlap(buckets.layout, options.overlap)
+        self.transport = Transport(None, self.buckets.layout.device, self.options)
+        self.overlap = Overlap(self.buckets.layout, self.options.overlap)
 
     def connect(self, group: PeerGroup | None, addresses: Sequence[str], servers: Sequence[int]) -> None:
         """Replace the previous view's transport with one for the members of `group`."""
-        strategy = self._buckets.strategy
+        strategy = self.buckets.strategy
         # NCCL and gloo can only compute a plain sum among all members. Everything else needs orch's own links.
         adds_on_servers = strategy.adds_on_servers and bool(servers)
         may_use_collective = strategy.is_mean and not adds_on_servers
-        options = self._options if may_use_collective else replace(self._options, transport="links")
+        options = self.options if may_use_collective else replace(self.options, transport="links")
         self.transport.close()
-        self.transport = Transport(group, self._buckets.layout.device, options, addresses, self.transport)
+        self.transport = Transport(group, self.buckets.layout.device, options, addresses, self.transport)
         self._most_members = max(self._most_members, self._members)
 
     def choose_routes(self, servers: Sequence[int]) -> None:
         """Ask the strategy along which routes the connected members add. Raises StrategyError for invalid routes."""
         self._routes = choose_trees(
-            self._buckets.strategy,
-            self._strategy_name,
+            self.buckets.strategy,
+            self.strategy_name,
             self.transport.host_names,
             frozenset(servers),
-            self._default_routes,
+            self.default_routes,
         )
 
     def must_save_memory(self) -> bool:
         """Return whether this member must avoid keeping an additional copy of the gradients on its accelerator."""
-        layout = self._buckets.layout
+        layout = self.buckets.layout
         if layout.device.type == "cpu":
             return False
         # After a loss, a member may hold partial sums that it never held before. A job that has fitted so far must not
         # run out of memory while it recovers.
         has_lost_members = self._members < self._most_members
-        if has_lost_members and self._buckets.shards % self._members:
+        if has_lost_members and self.buckets.shards % self._members:
             return True
         size = sum(bucket.size * bucket.dtype.itemsize for bucket in layout.buckets)
         return not has_room(layout.device, size)
@@ -88,7 +84,7 @@ class MemberExchange:
             assignment=assignment,
             me=me,
             group=self.transport.group,
-            shards=self._buckets.shards,
+            shards=self.buckets.shards,
             mark=0 if cursor is None else cursor.checksum,
             global_step=step.global_step,
             hosts=self.transport.hosts,
@@ -147,7 +143,7 @@ class MemberExchange:
             )
             parts += [barrier.unpack(message) for message in messages if message != own_message]
         parts.sort(key=lambda part: part.member)
-        if wrong := barrier.uncovered(parts, self._buckets.shards):
+        if wrong := barrier.uncovered(parts, self.buckets.shards):
             raise StrategyError(
                 f"shards {list(wrong)} of step {step.global_step} were not carried by exactly one member"
             )
@@ -161,6 +157,6 @@ class MemberExchange:
         if any(key.kind in OTHER_OPERATIONS for key in (error.got, *error.expected)):
             return CursorMismatch(error.peer)
         return StrategyError(
-            f"strategy {self._strategy_name}: members do not issue the same rounds in step {step.global_step}: "
+            f"strategy {self.strategy_name}: members do not issue the same rounds in step {step.global_step}: "
             f"{error}; every shard must issue the same rounds with the same shapes"
         )

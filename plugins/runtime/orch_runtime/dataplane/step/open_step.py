@@ -132,9 +132,8 @@ class OpenStep:
         The exchange may begin while a shard's backward pass is still running. `expected` then maps that shard to the
         weight that it is expected to have in the mean.
         """
-        weights = ShardWeights(context.shards)
         self._begun = context
-        self.weights = weights
+        self.weights = ShardWeights(context.shards)
         self.failures.clear()
         transport.begin(context, [bucket.layout.index for bucket in self.means])
         if not any(map(_WIDENS, self.means)):

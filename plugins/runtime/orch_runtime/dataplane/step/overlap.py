@@ -236,9 +236,8 @@ class Overlap:
         # The thread still runs during this wait, because the device may be waiting for one of its collectives.
         if last.any_difference is not None and last.any_difference.read()[0]:
             self._reject_guesses(last)
-        has_guessed_right = self._has_guessed_right or bool(last.guesses)
         self._usual = last.counts
-        self._has_guessed_right = has_guessed_right
+        self._has_guessed_right = self._has_guessed_right or bool(last.guesses)
         last.transport.filled = tuple(last.guesses)
         if last.driver is not None and (group := last.context.group) is not None:
             group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
-from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.reduce.rounds import check_mark
 from orch_runtime.dataplane.tensors.buffer_pool import empty
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
@@ -31,7 +31,7 @@ def exchange(
     raises ViewBroken, UnexpectedFrame and StrategyError.
     """
     arrived: list[tuple[Tensor, Tensor]] = []
-    check_in(group, Header(Kind.UPDATE, step, mark=mark), functools.partial(_check_mark, mark))
+    check_in(group, Header(Kind.UPDATE, step, mark=mark), functools.partial(check_mark, mark))
     for member, values in receives.items():
         if values:
             fill = functools.partial(_fill, member=member, mark=mark, values=values, arrived=arrived)
@@ -52,18 +52,13 @@ def exchange(
 
 def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
     """Check that an incoming message holds the expected parameters, then yield the buffers that receive them."""
-    _check_mark(mark, member, header)
+    check_mark(mark, member, header)
     if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
         raise StrategyError(
             f"member {member} sends new values of other parameters than this one expects: optimizers must have the "
             f"same parameters on every worker, and the strategy's owners() must be a pure function"
         )
     yield list(_targets(values.values(), arrived))
-
-
-def _check_mark(mark: int, member: int, header: Header) -> None:
-    if header.mark != mark:
-        raise CursorMismatch(member)
 
 
 def _targets(parameters: Iterable[Tensor], arrived: list[tuple[Tensor, Tensor]]) -> Iterable[memoryview]:

@@ -298,7 +298,11 @@ class BucketRounds:
             if isinstance(operation, Gather):
                 partials: PartialSums = Pieces(self._shards)
             else:
-                partials = self._partials(run, operation)
+                try:
+                    _ = operation.added_in
+                except StrategyError as error:
+                    raise StrategyError(f"{run.where}: {error}") from error
+                partials = PartialSums(self._shards)
             self._asked.append(_RequestedRound(operation, partials))
         elif self._asked[index].operation != operation:
             raise StrategyError(
@@ -306,13 +310,6 @@ class BucketRounds:
                 f"{self._asked[index].operation}; every shard must issue the same rounds with the same shapes"
             )
         return self._asked[index]
-
-    def _partials(self, run: Run, operation: Operation) -> PartialSums:
-        try:
-            _ = operation.added_in
-        except StrategyError as error:
-            raise StrategyError(f"{run.where}: {error}") from error
-        return PartialSums(self._shards)
 
     # Memory
 

@@ -35,9 +35,8 @@ class StrategyState:
         """Switch to a new shard count, discarding all per-shard state."""
         self._values = {key: value for key, value in self._values.items() if key.shard is None}
         self._shards = tuple(Shard(shard) for shard in range(shards))
-        held = set(self._shards)
         self._kinds = {}
-        self._held = held
+        self._held = set(self._shards)
 
     @property
     def held(self) -> tuple[Shard, ...]:
@@ -174,10 +173,9 @@ class StrategyState:
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise MalformedMessage(f"strategy state cannot be read: {error!r}") from error
         if shard is None:
-            held = set() if kinds else set(self._shards)
             self._values = values
             self._kinds = kinds
-            self._held = held
+            self._held = set() if kinds else set(self._shards)
         else:
             self._values.update(values)
             self._held.add(shard)

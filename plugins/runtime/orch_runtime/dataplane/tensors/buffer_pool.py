@@ -12,6 +12,7 @@ import math
 import mmap
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any
 
@@ -123,8 +124,6 @@ def _whole(wanted: int) -> int:
 def _map(size: int) -> mmap.mmap:
     block = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if _HUGE is not None:
-        try:
+        with suppress(OSError):  # the kernel has no huge pages
             block.madvise(_HUGE)
-        except OSError:
-            pass  # the kernel has no huge pages
     return block

@@ -89,7 +89,7 @@ class _HostMemory(_TensorMemory):
         source = flat.view(torch.uint8).numpy().data
         for target, part in zip(self._bytes, self._parts, strict=True):
             target[:] = source[part]
-        many_tensors.mark_changed(self._views)
+        torch.autograd.graph.increment_version(self._views)  # as an in-place operation of torch would
 
 
 class _Views:

@@ -33,11 +33,6 @@ def split(flat: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
         return flat.split_with_sizes(sizes)
 
 
-def mark_changed(tensors: Sequence[Tensor]) -> None:
-    """Advance the version counters of tensors that were written without torch, as an in-place operation would."""
-    torch.autograd.graph.increment_version(tensors)
-
-
 def flattened(tensors: Sequence[Tensor], indices: Sequence[int]) -> list[Tensor]:
     """Return a copy of the list `tensors` in which those at `indices` are flattened."""
     pieces = [*tensors]

@@ -38,9 +38,8 @@ class CallbackQueue:
 
         That thread must post it with `answers=True`. Call this method from the thread that runs the loop.
         """
-        now = time.monotonic()
         self._awaited += 1
-        self._since = now
+        self._since = time.monotonic()
 
     def post(self, act: Callable[[], object], *, answers: bool = False) -> None:
         """Queue the callback `act` to run in the network I/O loop. Any thread may call this.
@@ -62,9 +61,8 @@ class CallbackQueue:
             self.sock.recv(4096)
         while self._posted:
             act, answers = self._posted.popleft()
-            now = time.monotonic()
             self._awaited -= answers
-            self._since = now
+            self._since = time.monotonic()
             act()
 
     def check(self) -> None:

@@ -20,6 +20,7 @@ A broken link raises :class:`LinkLost`, a subclass of ViewBroken that names the 
 """
 
 import json
+import math
 import select
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -122,7 +123,7 @@ class PeerGroup:
         self.ends = LinkEnds(links, dial)
         self.until_barrier: list[object] = []  # keeps alive what peers may read until the next barrier has completed
         self._seal = Seal()
-        self._aborted = False
+        self.aborted = False
         self._callbacks: CallbackQueue | None = None
         self._at_abort: list[Callable[[], None]] = []
         self._waits: list[tuple[int, int]] = []
@@ -132,10 +133,6 @@ class PeerGroup:
     @property
     def members(self) -> int:
         return len(self.peers) + 1
-
-    @property
-    def aborted(self) -> bool:
-        return self._aborted
 
     @property
     def callbacks(self) -> CallbackQueue:
@@ -154,7 +151,7 @@ class PeerGroup:
         The callback may run in any thread, and may run more than once.
         """
         self._at_abort.append(act)
-        if self._aborted:
+        if self.aborted:
             act()
 
     @property
@@ -266,7 +263,7 @@ class PeerGroup:
 
         Any thread may call this. It is idempotent and does not block.
         """
-        self._aborted = True
+        self.aborted = True
         self._seal.break_()
         for act in self._at_abort:
             act()
@@ -288,7 +285,7 @@ class PeerGroup:
         return pending
 
     def _check(self) -> None:
-        if self._aborted:
+        if self.aborted:
             raise ViewBroken("the group of this view is closed")
 
     def _pump(self, end: End) -> None:
@@ -366,14 +363,15 @@ def pack_blob(blob: Blob) -> tuple[bytes, list[memoryview]]:
     return text, [bytes_of(tensor) for tensor in tensors]
 
 
-def _header_buffer(header: Header) -> bytearray:
+def header_buffer(header: Header) -> bytearray:
+    """Return a buffer for the JSON or other short data of a frame. Raises MalformedMessage if those are too long."""
     if header.length > JSON_LIMIT:
         raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
     return bytearray(header.length)
 
 
 def _fill_blob(header: Header, limit: int, received: dict[int, Blob], peer: int) -> Fill:
-    text = _header_buffer(header)
+    text = header_buffer(header)
     yield [memoryview(text)]
     value, tensors = read_specs(text, limit, str(header.key), seldom=header.kind is Kind.STATE)
     yield [bytes_of(tensor) for tensor in tensors]
@@ -392,14 +390,10 @@ def read_specs(text: bytes | bytearray, limit: int, what: str, *, seldom: bool) 
         value = raw["header"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise MalformedMessage(f"{what} has a header that cannot be read: {error!r}") from error
-    size = 0
-    for dtype, shape in specs:
-        count = dtype.itemsize
-        for extent in shape:
-            if extent < 0:
-                raise MalformedMessage(f"{what} declares a tensor of shape {shape}")
-            count *= extent
-        size += count
+    for _, shape in specs:
+        if shape and min(shape) < 0:
+            raise MalformedMessage(f"{what} declares a tensor of shape {shape}")
+    size = sum([math.prod(shape) * dtype.itemsize for dtype, shape in specs])
     if size > limit:
         raise MalformedMessage(f"{what} declares {size} bytes of tensors, more than {limit}")
     make = empty_once if seldom else empty

@@ -12,6 +12,7 @@ import logging
 import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.ids import WorkerId, is_server
@@ -36,25 +37,21 @@ class VersionGone(Exception):
     """An error raised when a joiner reads partitioned weights as of a step that the members can no longer provide."""
 
 
+@dataclass(eq=False, repr=False)
 class BlockReader:
     """The client with which worker `me` reads blocks of partitioned weights from the members that hold them.
 
     `holders_of` is a function that returns the workers that were last known to hold a block.
     """
 
-    def __init__(
-        self,
-        me: WorkerId,
-        bridge: ControlBridge,
-        server: BlockServer,
-        holders_of: Callable[[HeldBlocks, int], Sequence[WorkerId]],
-    ) -> None:
-        self._me = me
-        self._bridge = bridge
-        self._links = bridge.request_links
-        self._server = server
-        self._holders_of = holders_of
-        self._offset = zlib.crc32(me.encode())  # spreads the readers of a popular block over its copies
+    me: WorkerId
+    bridge: ControlBridge
+    server: BlockServer
+    holders_of: Callable[[HeldBlocks, int], Sequence[WorkerId]]
+
+    def __post_init__(self) -> None:
+        self._links = self.bridge.request_links
+        self._offset = zlib.crc32(self.me.encode())  # spreads the readers of a popular block over its copies
         self._shunned_until: dict[WorkerId, float] = {}
 
     def read(self, held: HeldBlocks, request: Message, blocks: Collection[int]) -> list[tuple[Message, Message]]:
@@ -118,13 +115,13 @@ class BlockReader:
         yield self._preferred(held, missing), PATIENCE_S
         for attempt in itertools.count():
             growth = 2 ** min(attempt, MOST_DOUBLINGS)
-            presumed = {worker for block in missing for worker in self._holders_of(held, block)}
+            presumed = {worker for block in missing for worker in self.holders_of(held, block)}
             shunned = self._shunned()
             members = self._links.members
             for worker in sorted(members, key=lambda w: (w in shunned, w not in presumed, not is_server(w))):
                 yield {worker: sorted(missing)}, PATIENCE_S * growth
             self._check_hope(held, attempt, time.monotonic() - began)
-            self._bridge.tell(activity=WAITING, in_trial=True)  # so that the leader does not take this worker for hung
+            self.bridge.tell(activity=WAITING, in_trial=True)  # so that the leader does not take this worker for hung
             time.sleep(RETRY_S * growth)
 
     def _preferred(self, held: HeldBlocks, blocks: Collection[int]) -> dict[WorkerId, list[int]]:
@@ -137,14 +134,14 @@ class BlockReader:
         wanted: dict[WorkerId, list[int]] = {}
         for block in blocks:
             if block in own_blocks:
-                wanted.setdefault(self._me, []).append(block)
-            elif holders := [worker for worker in self._holders_of(held, block) if worker in reachable]:
+                wanted.setdefault(self.me, []).append(block)
+            elif holders := [worker for worker in self.holders_of(held, block) if worker in reachable]:
                 wanted.setdefault(holders[hash((block, self._offset)) % len(holders)], []).append(block)
         return wanted
 
     def _ask(self, requests: dict[WorkerId, Blob], patience_s: float) -> Iterator[Blob]:
-        if self._me in requests:
-            yield self._server.answer(requests.pop(self._me))
+        if self.me in requests:
+            yield self.server.answer(requests.pop(self.me))
         for worker, answer in self._links.ask(requests, patience_s).items():
             if isinstance(answer, Blob):
                 yield answer
@@ -164,14 +161,14 @@ class BlockReader:
         on that, so it gets VersionGone after a few attempts. After training the view no longer changes, so a worker
         then gets Unreachable after a timeout.
         """
-        with self._bridge as stepper:
+        with self.bridge as stepper:
             offered = stepper.view.offered
             # A leaving worker that is taken back has missed steps, as a joiner has.
-            is_joiner = stepper.plan is None or (offered is not None and self._me in offered[0].lagging)
+            is_joiner = stepper.plan is None or (offered is not None and self.me in offered[0].lagging)
             has_ended = stepper.ended
         if is_joiner and attempt >= JOINER_ATTEMPTS:
             raise VersionGone(f"the members no longer have version {held.version} of {held.name}")
-        if has_ended and self._bridge.unexcused_s(waited_s) > ABSENCE_S:
+        if has_ended and self.bridge.unexcused_s(waited_s) > ABSENCE_S:
             raise Unreachable(
                 f"all holders of a block of {held.name} have gone after the end of training: run the job again with "
                 "--resume, which runs the rest of the script from the final checkpoint"

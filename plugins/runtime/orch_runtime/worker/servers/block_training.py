@@ -88,30 +88,25 @@ class _StateHolders(Holders[Tensor]):
         return self.gradients.collect(gradient, norm)
 
 
+@dataclass(eq=False, repr=False)
 class BlockTraining:
     """The part of worker `me` that trains weights which are partitioned over the members, such as embedding tables.
 
     `pass_barrier` is called after each update of those weights. It waits until all members have made that update.
     """
 
-    def __init__(
-        self,
-        me: WorkerId,
-        owners: BlockOwners,
-        prepared: Prepared,
-        bridge: ControlBridge,
-        progress: ScriptProgress,
-        pass_barrier: Callable[[], None],
-    ) -> None:
-        self.owners = owners
-        self.server = BlockServer(owners.held, bridge)
-        self._reader = BlockReader(me, bridge, self.server, owners.holders_of)
-        self._prepared = prepared
-        self._bridge = bridge
-        self._progress = progress
-        self._pass_barrier = pass_barrier
-        positions = {id(parameter): position for position, parameter in enumerate(prepared.parameters)}
-        self._gradients = [BlockGradients(held, positions[id(held.state.handle)]) for held in owners.held.values()]
+    me: WorkerId
+    owners: BlockOwners
+    prepared: Prepared
+    bridge: ControlBridge
+    progress: ScriptProgress
+    pass_barrier: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.server = BlockServer(self.owners.held, self.bridge)
+        self._reader = BlockReader(self.me, self.bridge, self.server, self.owners.holders_of)
+        positions = {id(parameter): position for position, parameter in enumerate(self.prepared.parameters)}
+        self._gradients = [BlockGradients(held, positions[id(held.state.handle)]) for held in self.owners.held.values()]
         self._by_handle = {id(gradients.held.state.handle): gradients for gradients in self._gradients}
         self._optimized: set[int] = set()  # the ids of parameters that were found in an optimizer
         self._state_watches: dict[Optimizer, OptimizerStateWatch] = {}
@@ -123,17 +118,17 @@ class BlockTraining:
         From now on, the layers read their weights through this object, ``optimizer.step()`` updates this worker's
         blocks, and other workers can read those blocks.
         """
-        self._bridge.request_links.answer = self.server.answer
+        self.bridge.request_links.answer = self.server.answer
         for gradients in self._gradients:
             gradients.held.state.check_setup()
             gradients.held.state.holders = _StateHolders(gradients, self._read)
             clip_norm_patch.watch(gradients.handle)
-        for optimizer in self._prepared.optimizers:
+        for optimizer in self.prepared.optimizers:
             optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step))
             optimizer.register_step_post_hook(torch.compiler.disable(self._after_step))
             held = [gradients.held.state for gradients in self._trained_by(optimizer)]
             if handles := [state.handle for state in held if len(state.layout.names) > 1]:
-                self._state_watches[optimizer] = OptimizerStateWatch(optimizer, handles, self._prepared)
+                self._state_watches[optimizer] = OptimizerStateWatch(optimizer, handles, self.prepared)
                 self._state_watches[optimizer].start()
 
     def _trained_by(self, optimizer: Optimizer) -> list[BlockGradients]:
@@ -144,14 +139,14 @@ class BlockTraining:
 
     @in_plain_mode
     def _read(self, held: HeldBlocks, request: Message, blocks: Collection[int]) -> Answers:
-        if self._progress.reads_initial() or not (held.version or self.owners.was_adopted):
+        if self.progress.reads_initial() or not (held.version or self.owners.was_adopted):
             return None
         try:
             return self._reader.read(held, request, blocks)
         except VersionGone as error:
-            if not self._progress.repeats():
+            if not self.progress.repeats():
                 print(JOINS_AGAIN.format(name=held.name), file=sys.stderr, flush=True)
-                self._bridge.give_way(str(error))
+                self.bridge.give_way(str(error))
             return None
 
     def hashes(self, is_too_late: Callable[[], bool]) -> dict[str, str]:
@@ -162,7 +157,7 @@ class BlockTraining:
         try:
             return {name: self._reader.sha256(held, is_too_late) for name, held in self.owners.held.items()}
         except VersionGone as error:
-            self._bridge.give_way(str(error))
+            self.bridge.give_way(str(error))
 
     # ---------------------------------------------------------------- a step
 
@@ -191,7 +186,7 @@ class BlockTraining:
         pushes = [sends.pop(me)] if me in sends else []
         if group is not None:
             received = group.exchange_blobs(Kind.PUSH, task.step, sends, {*sources} - {me}).values()
-            self._bridge.request_links.count(_size(sends.values()), _size(received))
+            self.bridge.request_links.count(_size(sends.values()), _size(received))
             pushes += received
         by_sender = [push.split() for push in pushes]
         squares = tuple(
@@ -215,7 +210,7 @@ class BlockTraining:
         """
         for gradients in self._gradients:
             if not gradients.can_commit:
-                self._bridge.give_way(MISSED_STEP)
+                self.bridge.give_way(MISSED_STEP)
             gradients.handle.note_left(left[gradients.position])
 
     def commit(self, results: Decision) -> None:
@@ -229,11 +224,11 @@ class BlockTraining:
                 self._check_optimized(gradients.held)
                 squares = [value for part in results.parts for value in part.block_squares[number]]
                 gradients.commit(squares, results.correction)
-        self.owners.report_status(*self._bridge.request_links.take_traffic())
+        self.owners.report_status(*self.bridge.request_links.take_traffic())
 
     def _check_optimized(self, held: HeldBlocks) -> None:
         if id(held.state.handle) not in self._optimized:
-            groups = (group for optimizer in self._prepared.optimizers for group in optimizer.param_groups)
+            groups = (group for optimizer in self.prepared.optimizers for group in optimizer.param_groups)
             self._optimized |= {id(parameter) for group in groups for parameter in group["params"]}
         if id(held.state.handle) not in self._optimized:
             raise LoopError(
@@ -252,14 +247,14 @@ class BlockTraining:
     def check_prepared(self, optimizer: Optimizer) -> None:
         """Raise LoopError if `optimizer`, which is about to step, would miss partitioned weights for lack of hooks."""
         is_inside_prepared = self._open_steps > 0  # a prepared wrapper steps its inner optimizer
-        if is_inside_prepared or any(optimizer is prepared for prepared in self._prepared.optimizers):
+        if is_inside_prepared or any(optimizer is prepared for prepared in self.prepared.optimizers):
             return
         for gradients in self._trained_by(optimizer):
             if gradients.held.state.handle.grad is not None:
                 raise LoopError(OTHER_OPTIMIZER.format(kind=type(optimizer).__name__, name=gradients.held.name))
 
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if optimizer in self._state_watches and not (self._open_steps or self._progress.is_fast_forwarding()):
+        if optimizer in self._state_watches and not (self._open_steps or self.progress.is_fast_forwarding()):
             self._state_watches[optimizer].check()
         self._open_steps += 1
         self.owners.leave_out(optimizer, lambda parameter: id(parameter) in self._by_handle)
@@ -271,7 +266,7 @@ class BlockTraining:
         self.owners.put_back()
         if optimizer in self._state_watches:
             self._state_watches[optimizer].accept()
-        if self._progress.is_fast_forwarding():
+        if self.progress.is_fast_forwarding():
             return
         updated = []
         for group in optimizer.param_groups:
@@ -282,7 +277,7 @@ class BlockTraining:
                     updated.append(gradients.position)
         if updated:
             self.owners.touched = updated
-            self._pass_barrier()
+            self.pass_barrier()
 
 
 def _size(blobs: Collection[Blob]) -> int:

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 
 from orch_core.contracts.cluster_state import ClusterState, View, ViewMember
 from orch_core.contracts.ids import ViewNumber
@@ -24,6 +25,7 @@ NO_SOURCE_TIMEOUT_S = 60.0  # how long a joiner without a source waits, because 
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Admission:
     """The part of the control thread that prepares a worker for its first view.
 
@@ -31,34 +33,23 @@ class Admission:
     or stops being ready. `handle` passes an event to the :class:`Member`, and `exit_process` ends the process.
     """
 
-    peers: Peers  # set when the control thread starts
-
-    def __init__(
-        self,
-        setting: WorkerSettings,
-        bridge: ControlBridge,
-        member: Member,
-        *,
-        handle: Callable[[Event], None],
-        exit_process: Callable[[int, str], None],
-        report_soon: Callable[[], None],
-        wake: Callable[[], None],
-    ) -> None:
-        self._setting = setting
-        self._bridge = bridge
-        self._member = member
-        self._handle = handle
-        self._exit = exit_process
-        self._report_soon = report_soon
-        self._wake = wake
-        self.view: View | None = None  # the newest view in the cluster state
-        self.receiver: StateReceiver | None = None  # None unless this worker has joined a running job
-        self._sources: Sequence[ViewMember] = ()  # the members of `view` from which a joiner may catch up
-        self._formed: ViewNumber | None = None  # the newest view that has formed
-        self._skips_catching_up = False
-        self._is_caught_up = False
-        self._source_lost_at: float | None = None
-        self._is_listed = False  # a cluster state has had this worker's address
+    setting: WorkerSettings
+    bridge: ControlBridge
+    member: Member
+    _: KW_ONLY
+    handle: Callable[[Event], None]
+    exit_process: Callable[[int, str], None]
+    report_soon: Callable[[], None]
+    wake: Callable[[], None]
+    peers: Peers = field(init=False)  # set when the control thread starts
+    view: View | None = None  # the newest view in the cluster state
+    receiver: StateReceiver | None = None  # None unless this worker has joined a running job
+    _sources: Sequence[ViewMember] = ()  # the members of `view` from which a joiner may catch up
+    _formed: ViewNumber | None = None  # the newest view that has formed
+    _skips_catching_up: bool = False
+    _is_caught_up: bool = False
+    _source_lost_at: float | None = None
+    _is_listed: bool = False  # a cluster state has had this worker's address
 
     @property
     def joiner(self) -> Joiner | None:
@@ -67,7 +58,7 @@ class Admission:
     def follow(self, cluster_state: ClusterState) -> None:
         """Learn from `cluster_state` whether to catch up, and from which members."""
         self._formed = cluster_state.formed or self._formed
-        self._skips_catching_up = skips_catching_up(self._setting.worker, cluster_state)
+        self._skips_catching_up = skips_catching_up(self.setting.worker, cluster_state)
         if cluster_state.view is not None:
             self.view = cluster_state.view
             self._sources = cluster_state.state_sources
@@ -84,20 +75,20 @@ class Admission:
             self._supervise(self.receiver.follower, reading)
             return
         is_left_out = (
-            self._member.view is None and self.view is not None and self._setting.worker not in self.view.workers
+            self.member.view is None and self.view is not None and self.setting.worker not in self.view.workers
         )
         if is_left_out and reading.status.announcement is not None:
             self._start_catching_up()
 
     def _start_catching_up(self) -> None:
-        setting = self._setting
+        setting = self.setting
         self.receiver = StateReceiver(
-            setting.worker, setting.token, lambda: self._sources, self._bridge, self._wake, setting.tls_token
+            setting.worker, setting.token, lambda: self._sources, self.bridge, self.wake, setting.tls_token
         )
         if self._skips_catching_up:
             # Like a joiner that is too slow to catch up, this worker is ready at once, and gets the state in its view.
             self.receiver.follower.outpaced = True
-            self._report_soon()
+            self.report_soon()
         else:
             self.receiver.start()
 
@@ -105,18 +96,18 @@ class Admission:
         applied = reading.position.applied
         if not self._is_caught_up and not joiner.must_keep_catching_up(is_caught_up=reading.is_caught_up):
             self._is_caught_up = True
-            self._report_soon()
-            logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
+            self.report_soon()
+            logger.info("event=ready-to-join worker=%s applied=%s", self.setting.worker, applied)
         if reading.follows and applied is not None:
-            self._handle(Fed(applied, joiner.transfer_s))
-        needs_results = self._member.view is None and reading.status.done is None
+            self.handle(Fed(applied, joiner.transfer_s))
+        needs_results = self.member.view is None and reading.status.done is None
         if not (joiner.lost and needs_results):
             self._source_lost_at = None
         elif self._source_lost_at is None:
             self._source_lost_at = time.monotonic()
-            self._report_soon()  # the leader must not admit this worker to a view now
+            self.report_soon()  # the leader must not admit this worker to a view now
         elif self._should_exit(joiner, self._source_lost_at):
-            self._exit(EVICTED, "the member that this worker followed is gone")
+            self.exit_process(EVICTED, "the member that this worker followed is gone")
 
     def _should_exit(self, joiner: Joiner, lost_at: float) -> bool:
         """Return whether a joiner should exit after losing contact with the member from which it was catching up.
@@ -134,21 +125,21 @@ class Admission:
         this worker is not waiting to join, that task gets no workers to test. Before the first view, it gets a few on
         other hosts.
         """
-        me = ViewMember(self._setting.worker, self.peers.address)
+        me = ViewMember(self.setting.worker, self.peers.address)
         was_probing = self.is_probing
         self._is_listed = self._is_listed or is_listed(cluster_state, me.worker)
-        if self._member.view is not None:
+        if self.member.view is not None:
             self.peers.probe.aim({})
         elif cluster_state.view is None:
             self.peers.probe.aim(first_targets(cluster_state, me), repeats=False)
         else:
             self.peers.probe.aim(ProbeTargets(cluster_state).of(me))
         if self.is_probing != was_probing:
-            self._report_soon()
+            self.report_soon()
 
     @property
     def is_probing(self) -> bool:
         """Whether the first view should wait for this worker's probes of other hosts."""
-        if self.view is not None or self._member.view is not None or not leaves_host(self.peers.address):
+        if self.view is not None or self.member.view is not None or not leaves_host(self.peers.address):
             return False
         return not self._is_listed or bool(self.peers.probe.untested)

@@ -18,6 +18,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Set
+from contextlib import suppress
 from traceback import walk_tb
 from typing import Any, assert_never
 
@@ -149,12 +150,9 @@ class ControlThread:
 
     def wake(self) -> None:
         """Make the control thread check the script's progress now. Safe to call from any thread."""
-        loop = self._loop
-        if loop is not None:
-            try:
-                loop.call_soon_threadsafe(self._hint.set)
-            except RuntimeError:
-                pass  # the loop has ended
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._hint.set)
 
     def fail(self, failure: Failure) -> None:
         """Report the script's exception to the leader. The agent finds the same report in a file."""

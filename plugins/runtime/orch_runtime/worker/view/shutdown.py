@@ -7,7 +7,7 @@ import logging
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
 from orch_core.contracts import codec
@@ -33,32 +33,26 @@ OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class Shutdown:
     """The part of the control thread that runs the timers of :class:`ExitTimers` and :class:`Leaderless`.
 
     `handle` passes an event to the :class:`Member`, and `exit_process` ends the process.
     """
 
-    peers: Peers  # set when the control thread starts
+    setting: WorkerSettings
+    bridge: ControlBridge
+    member: Member
+    reporter: StatusReporter
+    _: KW_ONLY
+    handle: Callable[[Event], None]
+    exit_process: Callable[[int, str], None]
+    peers: Peers = field(init=False)  # set when the control thread starts
 
-    def __init__(
-        self,
-        setting: WorkerSettings,
-        bridge: ControlBridge,
-        member: Member,
-        reporter: StatusReporter,
-        *,
-        handle: Callable[[Event], None],
-        exit_process: Callable[[int, str], None],
-    ) -> None:
-        self._setting = setting
-        self._bridge = bridge
-        self._member = member
-        self._reporter = reporter
-        self._handle = handle
-        self._exit = exit_process
-        self._exit_timers = ExitTimers(setting.spec.grace_s)
-        self._leaderless = Leaderless(is_patient=setting.spec.cluster is None and not setting.on_one_host)
+    def __post_init__(self) -> None:
+        spec = self.setting.spec
+        self._exit_timers = ExitTimers(spec.grace_s)
+        self._leaderless = Leaderless(is_patient=spec.cluster is None and not self.setting.on_one_host)
         self._leave_at: float | None = None
         self._agreed_end: LeaderlessEnd | None = None  # set once the members have ended training by themselves
         self._checkpoints: tuple[str, ...] = ()  # the checkpoints that the leader knows
@@ -76,16 +70,16 @@ class Shutdown:
     def follow(self, cluster_state: ClusterState) -> None:
         """Learn from `cluster_state` which checkpoints the leader knows, and whether this worker has a successor."""
         self._checkpoints = cluster_state.checkpoints
-        self._exit_timers.has_successor = has_successor(cluster_state, self._setting.worker)
+        self._exit_timers.has_successor = has_successor(cluster_state, self.setting.worker)
 
     def receive_vote(self, vote: Vote) -> None:
         self._leaderless.receive(vote, time.monotonic())
 
     def leave(self) -> None:
         """Ask the leader for a view without this worker."""
-        if not self._member.leaving:
-            logger.info("event=leaving worker=%s", self._setting.worker)
-            self._handle(Leave())
+        if not self.member.leaving:
+            logger.info("event=leaving worker=%s", self.setting.worker)
+            self.handle(Leave())
 
     def poll(self, reading: Reading, now: float) -> None:
         """Act on the timers that have expired."""
@@ -106,11 +100,13 @@ class Shutdown:
     def _poll_exit_timers(self, now: float, exit_checkpoint: str) -> None:
         """Advance the shutdown after SIGTERM. If no other worker will keep the state, make the script save it first."""
         exit_timers = self._exit_timers
-        exit_timers.look(now, led=self._reporter.has_leader)
+        exit_timers.look(now, led=self.reporter.has_leader)
         if exit_checkpoint:
             if exit_timers.may_end(exit_checkpoint, self._checkpoints, now):
-                self._exit(EVICTED, f"{self._setting.worker} was told to end, and its state is in {exit_checkpoint}")
-        elif exit_timers.has_to_save(self._member, now):
+                self.exit_process(
+                    EVICTED, f"{self.setting.worker} was told to end, and its state is in {exit_checkpoint}"
+                )
+        elif exit_timers.has_to_save(self.member, now):
             self._demand_save()
 
     def _demand_save(self) -> None:
@@ -119,50 +115,50 @@ class Shutdown:
         The script may be stuck in an unfinished step, waiting for members that are gone. The worker then finishes that
         work alone before it saves.
         """
-        with self._bridge as stepper:
+        with self.bridge as stepper:
             stepper.departure.demand_save(gives_up=self._leaderless.gives_up)
             is_save_blocked = stepper.is_save_blocked
         if is_save_blocked:
-            self._handle(GoAlone())
+            self.handle(GoAlone())
 
     def _poll_leaderless(self, now: float, script_status: ScriptStatus) -> None:
         """End training together with the other members, or give up, if there has been no leader for too long."""
-        me = self._setting.worker
-        view = self._member.view
+        me = self.setting.worker
+        view = self.member.view
         result = script_status.done
         match self._leaderless.look(
-            self._member,
+            self.member,
             now,
-            led=self._reporter.has_leader,
+            led=self.reporter.has_leader,
             result=result,
             stops=script_status.stops,
             paused=script_status.paused or script_status.held is not None,
             saved=bool(script_status.exit_checkpoint),
-            is_trying_update=self._bridge.news.is_trying_update,
+            is_trying_update=self.bridge.news.is_trying_update,
         ):
             case leaderless.SendVote(vote, peers) if view is not None:
                 self.peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
             case leaderless.Stop(end_at):
-                with self._bridge as stepper:
+                with self.bridge as stepper:
                     stepper.requests.end_agreed(end_at)
             case leaderless.Complete() if view is not None:
                 logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
                 self._agreed_end = LeaderlessEnd(result, members=view.workers)
                 self._report_to_agent(self._agreed_end)
-                self._handle(Ended())
+                self.handle(Ended())
             case leaderless.Drifted(other) if result is not None:
                 failure = leaderless.drift_failure(me, other, result, time.time())
                 self._report_to_agent(LeaderlessEnd(failure=failure))
-                self._exit(failure.exit_code, failure.message)
+                self.exit_process(failure.exit_code, failure.message)
             case leaderless.Save():
                 self._demand_save()
             case leaderless.GiveUp():
                 message = leaderless.give_up_message(me, result, script_status.exit_checkpoint)
                 self._report_to_agent(LeaderlessEnd(gave_up=message))
-                self._exit(EVICTED, message)
+                self.exit_process(EVICTED, message)
 
     def _report_to_agent(self, end: LeaderlessEnd) -> None:
-        status = self._reporter.status(self._bridge.read())
+        status = self.reporter.status(self.bridge.read())
         progress = Progress(
             status.global_step,
             status.epoch,
@@ -172,7 +168,7 @@ class Shutdown:
             evaluated_at=status.evaluated_at,
         )
         try:
-            Path(self._setting.exit_report).write_bytes(codec.encode(replace(end, progress=progress)))
+            Path(self.setting.exit_report).write_bytes(codec.encode(replace(end, progress=progress)))
         except OSError as error:
             logger.warning("event=end-not-reported why=%r", str(error))  # the agent then fails for lack of a leader
 

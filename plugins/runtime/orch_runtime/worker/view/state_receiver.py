@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from orch_core import failpoints
 from orch_core.contracts import codec
@@ -29,7 +29,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.network.links import dial_blocking
 from orch_runtime.dataplane.step.step_results import Results
-from orch_runtime.dataplane.wire.peer_group import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
+from orch_runtime.dataplane.wire.peer_group import BLOB_LIMIT, Blob, header_buffer, read_specs
 from orch_runtime.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind, bytes_of
 from orch_runtime.local import local_ranks
 from orch_runtime.local.priority import reset_priority
@@ -49,28 +49,22 @@ logger = logging.getLogger(__name__)
 Members = Callable[[], Sequence[ViewMember]]
 
 
+@dataclass(eq=False, repr=False)
 class StateReceiver:
     """The thread through which a joiner receives the training state and step results from one member.
 
     `members` returns the members of the newest view, and `wake` wakes the control thread.
     """
 
-    def __init__(
-        self,
-        me: WorkerId,
-        token: str,
-        members: Members,
-        bridge: ControlBridge,
-        wake: Callable[[], None],
-        tls_token: str = "",
-    ) -> None:
-        self._me = me
-        self._token = token
-        self._tls_token = tls_token
-        self._members = members
-        self._bridge = bridge
-        self._wake = wake
-        self.follower = Joiner(me)
+    me: WorkerId
+    token: str
+    members: Members
+    bridge: ControlBridge
+    wake: Callable[[], None]
+    tls_token: str = ""
+
+    def __post_init__(self) -> None:
+        self.follower = Joiner(self.me)
         self._changed = threading.Condition()
         self._sock: socket.socket | None = None
         self._stopped = False
@@ -117,18 +111,18 @@ class StateReceiver:
                 self._disconnect()
 
     def _give_up(self) -> None:
-        logger.warning("event=outpaced worker=%s why='the members are faster than it can follow'", self._me)
+        logger.warning("event=outpaced worker=%s why='the members are faster than it can follow'", self.me)
         self.follower.outpaced = True
         self.stop()
-        self._wake()
+        self.wake()
 
     # ---------------------------------------------------------------- the thread
 
     def _run(self) -> None:
         reset_priority()
         while not (self._stopped or self.follower.lost):
-            members = {member.worker: member for member in self._members()}
-            with self._bridge as stepper:
+            members = {member.worker: member for member in self.members()}
+            with self.bridge as stepper:
                 stateful = stepper.share.stateful or stepper.loop.applied is None
             source = self.follower.ask(list(members), stateful=stateful)
             if source is not None:
@@ -136,20 +130,20 @@ class StateReceiver:
                     self._receive_from(members[source])
                 except (OSError, EOFError, ConfigurationError, MalformedMessage) as error:
                     level = logging.WARNING if isinstance(error, MalformedMessage) else logging.INFO
-                    logger.log(level, "event=feed-lost worker=%s from=%s why=%r", self._me, source, str(error))
+                    logger.log(level, "event=feed-lost worker=%s from=%s why=%r", self.me, source, str(error))
                 self.follower.failed()
             if self.follower.had is None:
                 with self._changed:
                     self._changed.wait_for(lambda: self._stopped, AGAIN_S)
         if not self._stopped:
-            self._wake()
+            self.wake()
 
     def _receive_from(self, member: ViewMember) -> None:
         """Connect to `member`, and receive its training state and step results until this joiner stops catching up.
 
         Raises OSError or EOFError if the connection fails, and MalformedMessage if a message is invalid.
         """
-        with dial_blocking(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
+        with dial_blocking(member.address, CONNECT_S, self.tls_token, spares_host=True) as sock:
             with self._changed:
                 if self._stopped:
                     return
@@ -160,8 +154,8 @@ class StateReceiver:
             last_received = self.follower.had
             others = self._ranks.size - 1
             try:
-                greeting = Greeting(follower=self._me, had=last_received, attempt=self._attempt)
-                greet_and_wait(sock, self._token, member.address, framed(codec.encode(greeting)))
+                greeting = Greeting(follower=self.me, had=last_received, attempt=self._attempt)
+                greet_and_wait(sock, self.token, member.address, framed(codec.encode(greeting)))
                 ports = tuple(port for (port,) in PORT.iter_unpack(_exactly(sock, others * PORT.size)))
                 self._ranks.post(Follow(self._attempt, host_of(member.address), ports, last_received))
                 while self._take(sock):
@@ -210,19 +204,19 @@ class StateReceiver:
         return self._take_state(sock, header)
 
     def _take_state(self, sock: socket.socket, header: Header) -> bool:
-        state, size = read_state(sock, header, self._bridge.own_tensors)
+        state, size = read_state(sock, header, self.bridge.own_tensors)
         self._await_other_ranks(Step(state.step - 1))
-        if not self._bridge.queue_state(state):
+        if not self.bridge.queue_state(state):
             return False
         self.follower.had = Step(state.step - 1)
-        logger.info("event=follows worker=%s step=%d bytes=%d", self._me, state.step, size)
-        self._wake()
+        logger.info("event=follows worker=%s step=%d bytes=%d", self.me, state.step, size)
+        self.wake()
         return True
 
     def _take_results(self, sock: socket.socket, header: Header) -> bool:
-        with self._bridge as stepper:
+        with self.bridge as stepper:
             stepper.catch_up.expect(Step(header.step + header.behind))
-        self._bridge.await_room()
+        self.bridge.await_room()
         began = time.monotonic()
         blob = read_blob(sock, header, seldom=False)
         if blob.tensors:
@@ -230,10 +224,10 @@ class StateReceiver:
         if self.follower.had is not None and header.step <= self.follower.had:
             return True  # already received from the previous member
         self._await_other_ranks(Step(header.step))
-        if not self._bridge.queue_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
+        if not self.bridge.queue_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
             return False
         self.follower.had = Step(header.step)
-        self._wake()
+        self.wake()
         return True
 
 
@@ -269,9 +263,9 @@ def read_blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:
     Set `seldom` for a rare, large message, such as a whole training state. The memory of its tensors is then not kept
     for reuse by later messages.
     """
-    if header.length > JSON_LIMIT:
-        raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
-    value, tensors = read_specs(_exactly(sock, header.length), BLOB_LIMIT, str(header.key), seldom=seldom)
+    text = header_buffer(header)
+    _fill(sock, memoryview(text))
+    value, tensors = read_specs(text, BLOB_LIMIT, str(header.key), seldom=seldom)
     views = [bytes_of(tensor) for tensor in tensors]
     for number, view in enumerate(views):
         if seldom and number == len(views) // 2:

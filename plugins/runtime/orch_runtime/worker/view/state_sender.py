@@ -14,8 +14,6 @@ parts must come from the same step. So sending begins only when every process ha
 allocated the memory for its copy.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import select
@@ -23,8 +21,9 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -41,11 +40,9 @@ from orch_runtime.local import local_ranks
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.local.resource_limits import spare_bytes
 from orch_runtime.protocol.worker.catch_up import Attempt, Backlog, Drops, Item, Need, need
+from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, Question
 from orch_runtime.worker.view.greetings import LENGTH, SAMPLES
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.state.snapshot import Snapshot
 
 AT_ONCE = 4 << 20  # up to this state size the script's thread allocates the buffer itself, in under 1 ms
 
@@ -303,10 +300,8 @@ class _Feed:
         """
         with self._changed:
             self.closed = True
-            try:
+            with suppress(OSError):  # gone already
                 self._sender.sock.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                pass  # gone already
             self._changed.notify()
 
     # ---------------------------------------------------------------- the thread
