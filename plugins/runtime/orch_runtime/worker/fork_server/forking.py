@@ -18,6 +18,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -111,11 +112,8 @@ def _fork_worker(control: socket.socket, agent: int, fds: Sequence[int]) -> Work
         handshake.close()
         return None
     if pid:
-        try:
+        with handshake, suppress(OSError):  # the agent has given up, which the new process also detects
             handshake.send(f"pid {pid}".encode())
-        except OSError:
-            pass  # the agent has given up, which the new process also detects
-        handshake.close()
         return None
     try:
         return _initialize_worker(control, handshake, agent, fds)

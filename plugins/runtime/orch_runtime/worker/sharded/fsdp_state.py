@@ -16,9 +16,8 @@ PATCH = Patch(
 
 def managed(modules: Iterable[nn.Module]) -> list[Any]:
     """Return those of `modules` to which ``fully_shard`` has been applied."""
-    packages = map(sys.modules.get, ("torch.distributed.fsdp", "torch.distributed._composable.fsdp"))
-    kinds = tuple(package.FSDPModule for package in packages if hasattr(package, "FSDPModule"))  # type: ignore[union-attr]
-    return [module for module in modules if isinstance(module, kinds)]
+    kind: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [module for module in modules if isinstance(module, kind)]
 
 
 def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
@@ -36,21 +35,18 @@ def around_reductions(change: Callable[[list[Tensor]], None], queued: Callable[[
     `change` is called first, with the list of this process's full-size gradients, which it may modify. `queued` is
     called afterwards, once FSDP has queued the averaging on the device and has run the parameters' hooks.
     """
-    for name, module in [*sys.modules.items()]:
-        if name.startswith("torch.distributed.") and name.endswith("._fsdp_param_group"):
-            PATCH.set(module, "foreach_reduce", _between(change, module.foreach_reduce, queued))
+    module = sys.modules.get("torch.distributed.fsdp._fully_shard._fsdp_param_group")
+    if module is None:
+        return
+    reduce = module.foreach_reduce
 
-
-def _between(
-    change: Callable[[list[Tensor]], None], reduce: Callable[..., Any], queued: Callable[[], None]
-) -> Callable[..., Any]:
     def changed(parameters: Any, gradients: list[Tensor], *args: Any, **options: Any) -> Any:
         change(gradients)
         result = reduce(parameters, gradients, *args, **options)
         queued()
         return result
 
-    return changed
+    PATCH.set(module, "foreach_reduce", changed)
 
 
 def reshard(modules: Sequence[Any]) -> None:

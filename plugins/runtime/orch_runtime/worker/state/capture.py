@@ -434,8 +434,7 @@ def _copy_like(value: Tensor, parameter: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:
-    named = list(zip(prepared.names, prepared.parameters, strict=True))
-    for (name, parameter), value in zip(named, tensors, strict=False):
+    for name, parameter, value in zip(prepared.names, prepared.parameters, tensors, strict=False):
         if not local_shards.fits(value, parameter) or parameter.dtype != value.dtype:
             raise ConfigurationError(
                 f"parameter {name} is {parameter.dtype} {tuple(parameter.shape)} here and {value.dtype} "
@@ -500,7 +499,7 @@ def _install_optimizer(
             del group[key]
         group["params"] = [by_name[name] for name in members]
         for key, value in fresh.items():
-            group[key] = _owned(value)
+            group[key] = value.clone() if isinstance(value, Tensor) else value
     if "own" in raw:
         state = unpack(raw["own"], tensors)
         plain = torch.optim.Optimizer.state_dict(optimizer)
@@ -548,10 +547,6 @@ def place_like_parameter(values: Any, parameter: Tensor, *, counts_there: bool) 
         return value
 
     return placed(values)
-
-
-def _owned(value: Any) -> Any:
-    return value.clone() if isinstance(value, Tensor) else value
 
 
 # ---- everything else
@@ -604,9 +599,5 @@ def _put_back(obj: Any, value: Any) -> None:
 
 
 def _load(obj: Any, value: Any) -> None:
-    if value or not _is_empty(obj):  # a disabled GradScaler refuses its own empty state
+    if value or obj.state_dict() != {}:  # a disabled GradScaler refuses its own empty state
         obj.load_state_dict(copied(value))
-
-
-def _is_empty(obj: Any) -> bool:
-    return bool(obj.state_dict() == {})
