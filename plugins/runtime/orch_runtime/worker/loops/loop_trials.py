@@ -85,6 +85,7 @@ class TrialPass:
     is_half: bool = False  # a loss has 16 bits
 
 
+@dataclass(eq=False, repr=False)
 class LoopTrials:
     """The runner of the trials of a script's own loops. It is also their :class:`TrialHost`.
 
@@ -92,19 +93,13 @@ class LoopTrials:
         running: The present pass of a trial, or None.
     """
 
-    def __init__(
-        self,
-        steps: StepDriver,
-        prepared: Prepared,
-        current_pass: CurrentPass,
-        mesh: LocalMesh,
-        generator: torch.Generator,
-    ) -> None:
-        self.steps = steps
-        self.prepared = prepared
-        self.current_pass = current_pass
-        self.mesh = mesh
-        self.generator = generator
+    steps: StepDriver
+    prepared: Prepared
+    current_pass: CurrentPass
+    mesh: LocalMesh
+    generator: torch.Generator
+
+    def __post_init__(self) -> None:
         self.running: TrialPass | None = None
 
     def allow_extra_passes(self) -> None:

@@ -19,6 +19,7 @@ import linecache
 import re
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from types import FrameType
 
 from orch_core.contracts.cluster_state import MainDuties
@@ -44,29 +45,23 @@ ONLY_ON_MAIN = (
 )
 
 
+@dataclass(eq=False, repr=False)
 class MainCode:
     """The part of a worker that follows the script through the points of its loop, and applies those rules.
 
     A framework's adapter has rules of its own, so under a framework this only reports the points to `outputs`.
     """
 
-    def __init__(
-        self,
-        setting: WorkerSettings,
-        bridge: ControlBridge,
-        steps: StepDriver,
-        position: LoopPosition,
-        outputs: ScriptOutputs,
-        tracking: ScriptTracking,
-    ) -> None:
-        self._tracking = tracking
+    _setting: WorkerSettings
+    _bridge: ControlBridge
+    _steps: StepDriver
+    _position: LoopPosition
+    _outputs: ScriptOutputs
+    _tracking: ScriptTracking
+
+    def __post_init__(self) -> None:
         self._sites: list[Site] = []  # in training
-        self._setting = setting
-        self._bridge = bridge
-        self._steps = steps
-        self._position = position
-        self._outputs = outputs
-        self._run = int(setting.started_at * 1000)
+        self._run = int(self._setting.started_at * 1000)
         self.duties = MainDuties.NONE
         self._was_read = False  # the script has read `run.is_main`
         self._is_always_due = False

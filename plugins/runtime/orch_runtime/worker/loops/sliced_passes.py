@@ -11,6 +11,7 @@ they differ only in which part of each DTensor they hold.
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
@@ -76,26 +77,21 @@ class SliceReport(NamedTuple):
     logged_weights: Mapping[str, float]
 
 
+@dataclass(eq=False, repr=False)
 class SlicedPasses:
     """The hooks that combine the results of a worker's processes, each of which computes a part of a micro-batch.
 
     Such a part is called a slice. Its gradient is weighted by its number of samples, or by the value of ``run.weigh``.
     """
 
-    def __init__(
-        self,
-        mesh: LocalMesh,
-        prepared: Prepared,
-        current_pass: CurrentPass,
-        guard: LoopGuard,
-        ordered_calls: Callable[[], OrderedCalls | None],
-    ) -> None:
-        self._mesh = mesh
-        self._ranks = mesh.ranks
-        self._prepared = prepared
-        self._pass = current_pass
-        self._guard = guard
-        self._ordered_calls = ordered_calls
+    _mesh: LocalMesh
+    _prepared: Prepared
+    _pass: CurrentPass
+    _guard: LoopGuard
+    _ordered_calls: Callable[[], OrderedCalls | None]
+
+    def __post_init__(self) -> None:
+        self._ranks = self._mesh.ranks
         self._orders_calls = False  # in this backward pass, which is the same on all processes
         self._factor: float | None = None  # for this process's gradients, during a backward pass
         self._has_weighed = self._has_warned = False

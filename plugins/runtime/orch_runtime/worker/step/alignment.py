@@ -103,27 +103,21 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     late: LateChanges | None = None  # set in the last alignment, if this process ran the last loop over batches
 
 
+@dataclass(eq=False, repr=False)
 class Alignment:
     """The part of a worker that keeps the members' states equal on mixed hardware, by copying one state to all.
 
     If the worker has several processes, all of them must call these methods.
     """
 
-    def __init__(
-        self,
-        check_every: int,
-        prepared: Prepared,
-        state: TrainingState,
-        links: MemberLinks,
-        checkpoints: CheckpointWriter,
-        comparison: StateComparison,
-    ) -> None:
-        self._check_every = check_every
-        self._prepared = prepared
-        self._state = state
-        self._links = links
-        self._checkpoints = checkpoints
-        self._comparison = comparison
+    _check_every: int
+    _prepared: Prepared
+    _state: TrainingState
+    _links: MemberLinks
+    _checkpoints: CheckpointWriter
+    _comparison: StateComparison
+
+    def __post_init__(self) -> None:
         self._loop_end: _LoopEnd | None = None
         self._late: LateChanges | None = None
 

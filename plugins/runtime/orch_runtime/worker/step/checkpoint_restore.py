@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from copy import replace
+from dataclasses import dataclass
 from functools import partial
 
 from orch_core.contracts.errors import ConfigurationError
@@ -35,27 +36,17 @@ UNCOMPARED_BLOCKS = (
 )
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointRestore:
     """The code that resumes from a checkpoint, which another job or another version of the script may have written."""
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        state: TrainingState,
-        *,
-        prepared: Prepared,
-        checkpoints: CheckpointWriter,
-        curves: CurveRecorder,
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._stepper = stepper
-        self._state = state
-        self._prepared = prepared
-        self._checkpoints = checkpoints
-        self._curves = curves
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _state: TrainingState
+    _prepared: Prepared
+    _checkpoints: CheckpointWriter
+    _curves: CurveRecorder
 
     def restore(self, names: Sequence[str]) -> None:
         """Restore the training state from the last readable checkpoint in the list `names`.

@@ -7,6 +7,7 @@ change in the same way. It does not increase the count of training steps.
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import replace
+from dataclasses import dataclass, field
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Shard
@@ -21,28 +22,18 @@ from orch_runtime.worker.step.update_hold import UpdateHold
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 
+@dataclass(eq=False, repr=False)
 class Exchanges:
     """The runner of collective operations without gradients, such as evaluations and all-gathers."""
 
-    _alignment: Alignment  # exists after start()
-
-    def __init__(
-        self,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        state: TrainingState,
-        tasks: TaskRunner,
-        contributions: Contributions,
-        update_hold: UpdateHold,
-        run_step: Callable[[], Iterator[Shard]],
-    ) -> None:
-        self._bridge = bridge
-        self._stepper = stepper
-        self._state = state
-        self._tasks = tasks
-        self._contributions = contributions
-        self._update_hold = update_hold
-        self._run_step = run_step
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _state: TrainingState
+    _tasks: TaskRunner
+    _contributions: Contributions
+    _update_hold: UpdateHold
+    _run_step: Callable[[], Iterator[Shard]]
+    _alignment: Alignment = field(init=False)  # exists after start()
 
     def start(self, alignment: Alignment) -> None:
         """Set the object that copies one member's state to all others. It exists only once the model is known."""

@@ -15,6 +15,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from torch import Tensor
 
@@ -34,6 +35,7 @@ POLL_S = 0.02
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class FailureComparison:
     """The check that all members have equal states before a failed worker saves its state.
 
@@ -41,21 +43,14 @@ class FailureComparison:
     step, and the state is still the one with which the step began.
     """
 
-    def __init__(
-        self,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        prepared: Prepared,
-        state: TrainingState,
-        checkpoints: CheckpointWriter,
-        is_waiting: Callable[[], bool],
-    ) -> None:
-        self._bridge = bridge
-        self._stepper = stepper
-        self._prepared = prepared
-        self._state = state
-        self._checkpoints = checkpoints
-        self._is_waiting = is_waiting
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _prepared: Prepared
+    _state: TrainingState
+    _checkpoints: CheckpointWriter
+    _is_waiting: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._failure_received = threading.Event()
         self._is_decided = threading.Event()
         self._has_raised = self._are_equal = False

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from copy import replace
+from dataclasses import dataclass
 
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.worker.diagnostics.reproducibility import REPEATED_EPOCH
@@ -12,17 +13,15 @@ from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 
+@dataclass(eq=False, repr=False)
 class StartingPoint:
     """The part of a worker that brings its script to the point at which the job starts or continues."""
 
-    def __init__(
-        self, bridge: ControlBridge, stepper: Stepper, state: TrainingState, prepared: Prepared, tasks: TaskRunner
-    ) -> None:
-        self._bridge = bridge
-        self._stepper = stepper
-        self._state = state
-        self._prepared = prepared
-        self._tasks = tasks
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _state: TrainingState
+    _prepared: Prepared
+    _tasks: TaskRunner
 
     @property
     def edited_options(self) -> str:

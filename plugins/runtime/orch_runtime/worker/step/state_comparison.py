@@ -25,6 +25,7 @@ import re
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from torch.nn import Parameter
 
@@ -56,25 +57,20 @@ WRITING_S = 10.0  # the wait for a checkpoint that is being written, because the
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class StateComparison:
     """The part of a worker that checks that all members have equal training states.
 
     If the worker has several processes, all of them must call these methods.
     """
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        prepared: Prepared,
-        state: TrainingState,
-        checkpoints: CheckpointWriter,
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._prepared = prepared
-        self._state = state
-        self._checkpoints = checkpoints
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _prepared: Prepared
+    _state: TrainingState
+    _checkpoints: CheckpointWriter
+
+    def __post_init__(self) -> None:
         self._is_requested = False  # the previous step's barrier has requested a comparison
         self._has_agreed = False  # this member's state has been found equal to that of all others
         self._has_announced_joiner = False

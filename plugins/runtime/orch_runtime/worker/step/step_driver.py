@@ -18,8 +18,6 @@ Read :meth:`StepDriver.run_step` first, which shows a whole step. The driver del
 * `TrainingEnd` ends training together with the other members.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -101,9 +99,7 @@ class StepDriver:
         self._links = MemberLinks(bridge, stepper)
         self._ranks = local_ranks.current()
         self.contributions = Contributions(bridge, stepper, state, prepared, self._links)
-        restore = CheckpointRestore(
-            spec, bridge, stepper, state, prepared=prepared, checkpoints=checkpoints, curves=curves
-        )
+        restore = CheckpointRestore(spec, bridge, stepper, state, prepared, checkpoints, curves)
         self._tasks = TaskRunner(bridge, stepper, state, self._links, checkpoints, self.contributions, restore)
         self._update_hold = UpdateHold(spec, bridge, self._state, checkpoints, self._tasks.serve_briefly)
         self.starting_point = StartingPoint(bridge, stepper, state, prepared, self._tasks)

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn
 
@@ -96,37 +97,30 @@ class StepWork(msgspec.Struct):
             self.rehearsed = self.task.rehearsal
 
 
+@dataclass(eq=False, repr=False)
 class StepEnd:
     """The part of a worker that reports to the other members at the end of a step, and applies its results.
 
     The methods' `work` argument is this worker's bookkeeping for the current step.
     """
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        prepared: Prepared,
-        gradients: GradientCollection,
-        state: TrainingState,
-        links: MemberLinks,
-        checkpoints: CheckpointWriter,
-        guard: StepGuard,
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._stepper = stepper
-        self._prepared = prepared
-        self._gradients = gradients
-        self._state = state
-        self._links = links
-        self._checkpoints = checkpoints
-        self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
-        self._data_comparison = DataComparison(state.data_position)
-        self.slow_exchange = SlowExchange(state.reducer)
-        self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
-        self._guard = guard
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _prepared: Prepared
+    _gradients: GradientCollection
+    _state: TrainingState
+    _links: MemberLinks
+    _checkpoints: CheckpointWriter
+    _guard: StepGuard
+
+    def __post_init__(self) -> None:
+        self.comparison = StateComparison(self._spec, self._bridge, self._prepared, self._state, self._checkpoints)
+        self._data_comparison = DataComparison(self._state.data_position)
+        self.slow_exchange = SlowExchange(self._state.reducer)
+        self.alignment = Alignment(
+            self._spec.check_every, self._prepared, self._state, self._links, self._checkpoints, self.comparison
+        )
         self.had_gradient = False  # whether any shard of the newest training step had a gradient
         self._replaces_missed_save = False  # a member has asked for a checkpoint in place of a missed one
 

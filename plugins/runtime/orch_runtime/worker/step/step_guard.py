@@ -25,7 +25,7 @@ import math
 import shlex
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from numbers import Integral
 from typing import Any, NoReturn
 
@@ -100,6 +100,7 @@ class OpenedStep(msgspec.Struct, frozen=True):
     states_differ: Callable[[], bool] = lambda: False  # compares the states now; all members must call it, or none
 
 
+@dataclass(eq=False, repr=False)
 class StepGuard:
     """The part of a worker that detects bad steps, such as those with NaN, and skips them or stops the job.
 
@@ -109,30 +110,24 @@ class StepGuard:
     The callback `remember_error` stores an error, so that it is raised again if the script catches and ignores it.
     """
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        prepared: Prepared,
-        state: TrainingState,
-        gradients: GradientCollection,
-        remember_error: Callable[[Any], Any],
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._prepared = prepared
-        self._state = state
-        self._gradients = gradients
-        self._remember_error = remember_error
-        self._listed = parse_steps(spec.skip_steps)
-        self._guard = guard = plugins.installed().make_guard(spec.guard, spec.guard_options)
-        self._weights = WeightCheck(prepared) if guard is not None and guard.stops_on_non_finite_weights else None
-        self._hold = OptimizerHold(prepared)
-        self._small = SmallGradients(prepared.parameters)
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _prepared: Prepared
+    _state: TrainingState
+    _gradients: GradientCollection
+    _remember_error: Callable[[Any], Any]
+
+    def __post_init__(self) -> None:
+        self._listed = parse_steps(self._spec.skip_steps)
+        self._guard = guard = plugins.installed().make_guard(self._spec.guard, self._spec.guard_options)
+        self._weights = WeightCheck(self._prepared) if guard is not None and guard.stops_on_non_finite_weights else None
+        self._hold = OptimizerHold(self._prepared)
+        self._small = SmallGradients(self._prepared.parameters)
         self._findings: tuple[Finding, ...] = ()
         self._is_in_step = False  # a step has been applied here, and its post-backward code has not ended
         self.is_skipped = False  # the guard has skipped the current step
-        self.accepts_estimates = spec.guard_options.get("spikes") != "stop"  # an estimated norm must not end a job
+        # An estimated norm must not end a job.
+        self.accepts_estimates = self._spec.guard_options.get("spikes") != "stop"
         self.report: StepReport | None = None  # of the last applied step, if the plugin has judged it
         self.spent_s = 0.0  # the script thread's time in this object so far
 

@@ -3,6 +3,7 @@
 import logging
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NoReturn
 
@@ -45,29 +46,21 @@ _NEEDS_SCRIPT = Open | Pass | LeaveLoops
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class TaskRunner:
     """The runner of a worker's tasks that do not involve the script, such as view changes and state transfers."""
 
-    _end: StepEnd  # exists after start()
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _state: TrainingState
+    _links: MemberLinks
+    _checkpoints: CheckpointWriter
+    _contributions: Contributions
+    _checkpoint_restore: CheckpointRestore
+    _end: StepEnd = field(init=False)  # exists after start()
 
-    def __init__(
-        self,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        state: TrainingState,
-        links: MemberLinks,
-        checkpoints: CheckpointWriter,
-        contributions: Contributions,
-        checkpoint_restore: CheckpointRestore,
-    ) -> None:
-        self._bridge = bridge
-        self._stepper = stepper
-        self._state = state
-        self._links = links
-        self._checkpoints = checkpoints
-        self._contributions = contributions
-        self._checkpoint_restore = checkpoint_restore
-        self._handover = StateHandover(bridge, stepper, state, links)
+    def __post_init__(self) -> None:
+        self._handover = StateHandover(self._bridge, self._stepper, self._state, self._links)
         self._ranks = local_ranks.current()
 
     def start(self, end: StepEnd) -> None:

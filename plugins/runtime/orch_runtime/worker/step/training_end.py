@@ -3,7 +3,7 @@
 import hashlib
 import time
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.cluster_state import Finished
 from orch_core.contracts.cursor import Cursor
@@ -30,30 +30,21 @@ NOT_DETERMINISTIC = "the sync strategy is not deterministic"
 KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/reference/gpus.md"
 
 
+@dataclass(eq=False, repr=False)
 class TrainingEnd:
     """The part of a worker that ends training together with the other members."""
 
-    _guard: StepGuard  # exists after start()
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _state: TrainingState
+    _prepared: Prepared
+    _links: MemberLinks
+    _checkpoints: CheckpointWriter
+    _tasks: TaskRunner
+    _guard: StepGuard = field(init=False)  # exists after start()
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        state: TrainingState,
-        prepared: Prepared,
-        links: MemberLinks,
-        checkpoints: CheckpointWriter,
-        tasks: TaskRunner,
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._stepper = stepper
-        self._state = state
-        self._prepared = prepared
-        self._links = links
-        self._checkpoints = checkpoints
-        self._tasks = tasks
+    def __post_init__(self) -> None:
         self._ranks = local_ranks.current()
         self.stop_wanted = False  # the script has called `run.stop()`
 

@@ -7,11 +7,10 @@ optimizers when the next batch begins, so that code which the script runs earlie
 `state_handover.py` and `checkpoint_restore.py` obtain such a state, and pass it to :meth:`TrainingState.adopt`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -61,46 +60,38 @@ DECISION_S = 3.0  # the longest wait for the leader to record that joiners need 
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class TrainingState:
     """The training state that one worker holds, with the operations that copy and replace it."""
 
-    reducer: GradientReducer  # this and `owners` exist after StepDriver.start()
-    owners: Owners
-    blocks: BlockTraining | None = None  # if the models have partitioned weights
+    _spec: JobSpec
+    _bridge: ControlBridge
+    _stepper: Stepper
+    _prepared: Prepared
+    _checkpoints: CheckpointWriter
+    carried: CarriedValues
+    _curves: CurveRecorder
+    reducer: GradientReducer = field(init=False)  # this and `owners` exist after StepDriver.start()
+    owners: Owners = field(init=False)
+    blocks: BlockTraining | None = field(init=False, default=None)  # if the models have partitioned weights
 
-    def __init__(
-        self,
-        spec: JobSpec,
-        bridge: ControlBridge,
-        stepper: Stepper,
-        prepared: Prepared,
-        checkpoints: CheckpointWriter,
-        carried: CarriedValues,
-        curves: CurveRecorder,
-    ) -> None:
-        self._spec = spec
-        self._bridge = bridge
-        self._stepper = stepper
-        self._prepared = prepared
-        self._checkpoints = checkpoints
-        self._curves = curves
-        self.carried = carried
-        self.exactness = Reproducibility(prepared, lambda: bridge.news)
-        self.data_position = DataPosition(spec.shards)
-        self.lineage = Lineage(spec.mixed_hardware)
+    def __post_init__(self) -> None:
+        self.exactness = Reproducibility(self._prepared, lambda: self._bridge.news)
+        self.data_position = DataPosition(self._spec.shards)
+        self.lineage = Lineage(self._spec.mixed_hardware)
         self.epoch = EpochLog()
         self.sparse_updates = SparseUpdates()
         self.differing_logs = DifferingLogs()
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
-        self.comparison_log = ComparisonLog(bridge, checkpoints)
-        self.parameter_changes = ParameterChanges(prepared)
-        checkpoints.comparisons.comparable = self.comparable
+        self.comparison_log = ComparisonLog(self._bridge, self._checkpoints)
+        self.parameter_changes = ParameterChanges(self._prepared)
+        self._checkpoints.comparisons.comparable = self.comparable
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
         self._members: set[WorkerId] = set()
         self._release_in = 0  # steps until free memory is returned to the kernel; 0 if no release is pending
-        self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
+        self._sinks: tuple[Sink, ...] = (self._bridge.feeds, self._checkpoints)
 
     @property
     def history(self) -> LoopHistory:
