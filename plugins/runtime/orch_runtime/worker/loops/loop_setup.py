@@ -52,7 +52,6 @@ from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.loops.loop_trials import LoopTrials
 from orch_runtime.worker.loops.main_code import MainCode
 from orch_runtime.worker.loops.micro_batch_loop import Steps
-from orch_runtime.worker.loops.own_loop import OwnLoop
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.loops.progress_reporter import Reporter
 from orch_runtime.worker.loops.script_tracking import ScriptTracking
@@ -114,6 +113,7 @@ class LoopSetup:
         whole_batch = WholeBatch(trials, self.guard, device, f"{setting.started_at} {setting.generation}")
         sliced = SlicedPasses(mesh, prepared, self._pass, self.guard, lambda: steps.ordered_calls)
         tracking = ScriptTracking(prepared, [seed.generator], steps.exactness.note_loss)
+        profiler = StepProfiler(steps.conditions, lambda profile: bridge.tell(profile=profile))
         self.context = PassContext(
             setting.spec,
             steps,
@@ -130,7 +130,7 @@ class LoopSetup:
             DoubleResume(steps, outputs.attempts),
             tracking,
             MainCode(setting, bridge, steps, self.position, outputs, tracking),
-            Stopwatch(reporter.tell_phases, StepProfiler(steps.conditions, reporter.report_profile)),
+            Stopwatch(lambda phases_ms: bridge.tell(phases_ms=phases_ms), profiler),
             mesh,
             sliced if mesh.ranks.size > 1 else None,
         )
@@ -281,10 +281,6 @@ class LoopSetup:
                 f"no loader plugin opens {str(dataset)[:200]!r}: install one that does, or pass a data set"
             )
         return IndexedLoader(dataset, **options) if loader is None else loader
-
-    def iterations(self, loader: Loader) -> OwnLoop:
-        """Return the iterator of a training loop over ``run.loader``."""
-        return OwnLoop(self.batch_loop, loader)
 
     # ---------------------------------------------------------------- values from the script
 

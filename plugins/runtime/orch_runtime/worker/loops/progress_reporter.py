@@ -1,6 +1,6 @@
 """A worker's progress reports: that it is ready to train, which shard it computes, and that training has ended."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -11,7 +11,6 @@ from orch_core.contracts.job import JobStatus
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import NoteWriter
 from orch_runtime.messages.status import CrashNote
-from orch_runtime.messages.step_profile import StepProfile
 from orch_runtime.protocol.worker.fingerprints import SEPARATOR
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.failures.device_guard import DeviceGuard
@@ -102,12 +101,6 @@ class Reporter:
 
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
-
-    def report_profile(self, profile: StepProfile | None) -> None:
-        self._bridge.tell(profile=profile)
-
-    def tell_phases(self, phases_ms: Mapping[str, float]) -> None:
-        self._bridge.tell(phases_ms=phases_ms)
 
     def finished(self, resumed_at: GlobalStep) -> None:
         """Record that all workers have agreed to end training. Without `orch run`, also write the job's summary."""

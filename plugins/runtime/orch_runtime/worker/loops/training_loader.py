@@ -26,6 +26,7 @@ from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.internals import optimizer_steps
 from orch_runtime.worker.internals.loop_body import TWO_LOADERS
 from orch_runtime.worker.loops.loop_setup import LoopSetup
+from orch_runtime.worker.loops.own_loop import OwnLoop
 from orch_runtime.worker.loops.seeded_loader import SeededLoader
 from orch_runtime.worker.user_code import loader_use
 
@@ -137,7 +138,7 @@ class TrainingLoader:
         if models and not any(model.training for model in models) and loader_use.skips_backward(caller):
             return self._read_without_training(TRAINS_IN_EVAL)
         self._loops.context.seed.check_loader(self._read_seed())
-        return self._loops.iterations(self._current())
+        return OwnLoop(self._loops.batch_loop, self._current())
 
     def _look(self) -> Iterator[Any]:
         """Yield whole batches to ``next()`` inside ``run.epochs``."""

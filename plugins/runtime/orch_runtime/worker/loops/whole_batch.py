@@ -123,14 +123,12 @@ class WholeBatch:
         """Whether the script's passes need merging. A checkpoint may bring more shards than the options give."""
         return self.is_own_loop and (self.may_share or self.is_divided)
 
-    def make_site(
-        self, frame: FrameType, body: Body | None, names: Sequence[str] = (), restored: Sequence[Any] = ()
-    ) -> LoopSite:
+    def make_site(self, frame: FrameType, body: Body | None, names: Sequence[str] = ()) -> LoopSite:
         """Return the site of the loop that runs in `frame`. Without a `body`, its passes use the variables `names`."""
         carried = self._steps.carried.variables
         left_out = {*carried, *(() if body is None else body.targets | body.assigned_anew)}
         used = names if body is None else body.names
-        variables = PassVariables(frame, used, left_out, self.trials.prepared, [self.trials.generator, *restored])
+        variables = PassVariables(frame, used, left_out, self.trials.prepared, [self.trials.generator])
         site = LoopSite(frame, body, variables, carried)
         variables.objects.changing = self.findings.changing[site.name]
         return site

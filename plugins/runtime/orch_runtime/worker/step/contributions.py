@@ -8,7 +8,6 @@ from typing import SupportsFloat
 from torch import Tensor
 
 from orch_core import failpoints
-from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard
 from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.dataplane.tensors.buffer_values import BufferValues
@@ -45,20 +44,12 @@ class Contributions:
         self._state = state
         self._prepared = prepared
         self._links = links
-        self.work = StepWork()
+        self.work = StepWork()  # replaced when a training step or an evaluation begins
 
     def start(self, gradients: GradientCollection, guard: StepGuard) -> None:
         """Set the collector of gradients and the detector of bad steps, which exist only once the model is known."""
         self._gradients = gradients
         self._guard = guard
-
-    def begin_step(self, *, ends_epoch: bool = False, members_cursor: Cursor | None = None) -> None:
-        """Reset this worker's bookkeeping for a new training step or evaluation.
-
-        `ends_epoch` is true for the epoch's last batch. A joiner that already has the step's results passes the
-        members' position in the data as `members_cursor`.
-        """
-        self.work = StepWork(ends_epoch=ends_epoch, members_cursor=members_cursor)
 
     @property
     def start_buffers(self) -> BufferValues:
@@ -120,24 +111,23 @@ class Contributions:
         shard: Shard,
         grads: list[Tensor | None],
         logged: Mapping[str, SupportsFloat],
-        share: float = 1.0,
-        weight: Weight | None = None,
-        coverage: dict[str, float] | None = None,
+        share: float,
+        weight: Weight,
+        coverage: dict[str, float] | None,
     ) -> None:
         """Add the gradients and logged values of a finished pass to the current step.
 
         Nothing is added if a joiner has run the pass only to check that it gets the same result as the members.
 
-        By default, the shard's weight in the mean over all shards is `share`, which is 1 if the shards have equal
-        sizes. If `weight` is given, for example because the script has called ``run.weigh``, it is used instead. Each
-        tensor in `grads` is freed as soon as it has been added. `coverage` is as in `PassReport`.
+        `share` is the shard's relative size, which is 1 if the shards have equal sizes. `weight` is its weight in the
+        mean over all shards, which may differ, for example because the script has called ``run.weigh``. Each tensor in
+        `grads` is freed as soon as it has been added. `coverage` is as in `PassReport`.
         """
         assert self.work.task is not None
         if self.work.task.rehearsal:
             return
         if self._state.blocks is not None:
-            factor = share if weight is None else weight.factor
-            self._state.blocks.end_pass(shard, grads, factor / self._state.reducer.shards)
+            self._state.blocks.end_pass(shard, grads, weight.factor / self._state.reducer.shards)
         buffers = self._prepared.buffer_tensors()
         carried = partial(self._state.carried.sent, shard)
         if self._state.reducer.has_sparse_round:  # or else the guard and the reducer would each coalesce them

@@ -111,12 +111,6 @@ class DataPosition:
         """Whether the script is in the pass that an ordinary loop begins at the top of its body."""
         return self.is_in_pass and self._early_pass is not None
 
-    def begin_pass(self) -> None:
-        self.is_in_pass = True
-
-    def leave_pass(self) -> None:
-        self.is_in_pass = False
-
     def begin_early_pass(self, has_raised: Callable[[BaseException], bool]) -> None:
         """Record that the script has started a pass before this worker has committed itself to the pass's step.
 

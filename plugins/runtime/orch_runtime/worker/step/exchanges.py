@@ -16,6 +16,7 @@ from orch_runtime.protocol.worker.stepper_tasks import Open
 from orch_runtime.worker.step.alignment import Alignment, Place
 from orch_runtime.worker.step.contributions import Contributions
 from orch_runtime.worker.step.logged_means import LoggedMeans
+from orch_runtime.worker.step.step_end import StepWork
 from orch_runtime.worker.step.task_runner import TaskRunner
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.step.update_hold import UpdateHold
@@ -112,7 +113,7 @@ class Exchanges:
         if task.results is not None and task.results.parts[0].cursor not in (None, self._state.cursor):
             self._tasks.give_way(f"it is at {self._state.cursor}, the members at {task.results.parts[0].cursor}")
         if kind is ExchangeKind.EVALUATION:
-            self._contributions.begin_step()
+            self._contributions.work = StepWork()
             self._state.begin(task.step, sums=False)
             self._update_hold.wait(ends_trial=False)
         else:  # in a step's post-backward code, so that step's `StepWork` continues

@@ -28,6 +28,7 @@ class MemberLinks:
         self.group: PeerGroup | None = None  # None: there is no view, or no other member
         self._ranks = local_ranks.current()
         self.agreement = LocalAgreement(self._ranks, self.end_view)
+        self.lockstep = self.agreement.finish_step if self._ranks.size > 1 else None
         # the member whose cursor differed in the open step, and how often
         self._mismatch: tuple[WorkerId, int] | None = None
 

@@ -107,7 +107,6 @@ class StepDriver:
             bridge, stepper, state, self._tasks, self.contributions, self._update_hold, self.run_step
         )
         self.ending = TrainingEnd(spec, bridge, stepper, state, prepared, self._links, checkpoints, self._tasks)
-        self._lockstep = self._links.agreement.finish_step if self._ranks.size > 1 else None
         self.failure_comparison: FailureComparison | None = None
         if spec.checkpoint and self._ranks.size == 1 and not spec.mixed_hardware:
             self.failure_comparison = FailureComparison(
@@ -271,7 +270,6 @@ class StepDriver:
         self.contributions.start(self.gradients, self.guard)
         self._tasks.start(self._end)
         self.exchanges.start(self._end.alignment)
-        self.ending.start(self.guard)
         names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
         self._checkpoints.start(names, prepared, models=prepared.layout(), options=options_of(prepared))
         capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
@@ -314,7 +312,7 @@ class StepDriver:
         Returns the number of training steps completed so far, or None if training is over.
         """
         state = self._state
-        self.data_position.leave_pass()
+        self.data_position.is_in_pass = False
         self.guard.end_step()
         cursor = self.exchanges.align(Place.BEFORE_STEP, cursor)
         state.move_to(cursor)
@@ -330,7 +328,7 @@ class StepDriver:
             ):
                 continue  # the view has ended, so try again in the next one
             members_cursor = None if results is None else results.parts[0].cursor
-            self.contributions.begin_step(ends_epoch=last, members_cursor=members_cursor)
+            self.contributions.work = StepWork(ends_epoch=last, members_cursor=members_cursor)
             state.begin(step)
             if self.gradients.is_loader_loop:  # the forward pass comes before `enter` there
                 self._end.comparison.begin_passes(self._stepper.plan)
@@ -418,7 +416,7 @@ class StepDriver:
             self._tasks.await_local_ranks()  # otherwise the local ranks synchronize in a pass
         with self._bridge as stepper:
             stepper.enter()
-        self.data_position.leave_pass()
+        self.data_position.is_in_pass = False
 
     def _may_have_no_pass(self) -> bool:
         """Return whether the current step has shards without samples, or no shard for this worker."""
@@ -451,9 +449,9 @@ class StepDriver:
                         work.task = task
                         work.began = time.perf_counter()
                         work.passes += 1
-                        self.data_position.begin_pass()
+                        self.data_position.is_in_pass = True
                         yield shard
-                        self.data_position.leave_pass()
+                        self.data_position.is_in_pass = False
                         self.curves.add_traffic(work.count_traffic(group, sent_before))  # sent during the pass
                     case Reduce(_, assignment, me):
                         keep = self._state.wants_results
@@ -467,7 +465,7 @@ class StepDriver:
                             ended_in=end.view,
                             summed=end.before_barrier,
                             keep=keep,
-                            lockstep=self._lockstep,
+                            lockstep=self._links.lockstep,
                             push=end.push_to_holders(task),
                         )
                         self.curves.add_traffic(work.count_traffic(group, sent_before))
@@ -607,7 +605,7 @@ class StepDriver:
         self.guard.end_training()
         self.data_position.set_accumulating(accumulates=False)  # no step will need those gradients
         self._update_hold.wait()
-        self.data_position.leave_pass()
+        self.data_position.is_in_pass = False
         self.data_position.end_at(self.exchanges.align(Place.END, cursor))
         if self._state.lineage.is_stray:  # its successor receives the members' final state
             self.give_way("it has caught up to the end of training on other hardware than the members")

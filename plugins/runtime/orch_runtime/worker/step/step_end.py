@@ -22,7 +22,6 @@ from orch_core.contracts.errors import LoopError, ViewBroken
 from orch_core.contracts.ids import Shard, ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.step.barrier import BarrierPart
-from orch_runtime.dataplane.step.gradient_reducer import Lockstep
 from orch_runtime.dataplane.step.step_results import Decision, Results, means_of
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
@@ -426,7 +425,7 @@ class StepEnd:
         if any(part.digests is None for part in results.parts):
             digests = self.comparison.measure(plan, self._state.comparable())
             reducer = self._state.reducer
-            results = reducer.exchange_digests(results, plan.index, digests, self.before_barrier, self._lockstep)
+            results = reducer.exchange_digests(results, plan.index, digests, self.before_barrier, self._links.lockstep)
         if results.difference is None:
             self.comparison.note_equal(results, self._state.global_step)
         return results
@@ -436,11 +435,8 @@ class StepEnd:
         assert self._stepper.plan is not None
         me = self._stepper.plan.index
         own = BarrierPart(me, results.parts[me].shards, payload=payload)
-        return [part.payload for part in self._state.reducer.repeat_barrier(own, self.before_barrier, self._lockstep)]
-
-    @property
-    def _lockstep(self) -> Lockstep | None:
-        return self._links.agreement.finish_step if local_ranks.current().size > 1 else None
+        parts = self._state.reducer.repeat_barrier(own, self.before_barrier, self._links.lockstep)
+        return [part.payload for part in parts]
 
     def _leave_for_lack_of_gradients(self, results: Decision) -> NoReturn:
         """Exit before the step counts, because the script has used old gradients that this worker's state lacked.

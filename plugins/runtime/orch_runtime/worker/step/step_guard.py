@@ -44,7 +44,6 @@ from orch_core.contracts.guard import (
     ShardReport,
     StepReport,
     Verdict,
-    format_steps,
     merge_steps,
     parse_steps,
 )
@@ -322,11 +321,6 @@ class StepGuard:
         self.end_step()
         self._check_weights()
         logger.info("event=guard-time spent_s=%.6f steps=%d", self.spent_s, self._state.global_step)
-
-    @property
-    def skipped_steps(self) -> str:
-        """All steps that have been skipped so far, in the format of ``--skip-steps``."""
-        return format_steps(self._state.history.guard.skipped)
 
     # ---------------------------------------------------------------- stopping
 

@@ -3,11 +3,12 @@
 import hashlib
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from orch_core.contracts.cluster_state import Finished
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.guard import format_steps
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.job_summary import MIXED_HARDWARE, OTHER_HARDWARE, UNCHECKED
@@ -20,7 +21,6 @@ from orch_runtime.worker.servers.parameter_owners import ParameterOwners
 from orch_runtime.worker.state.capture import weights_sha256
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.member_links import MemberLinks
-from orch_runtime.worker.step.step_guard import StepGuard
 from orch_runtime.worker.step.task_runner import TaskRunner
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
@@ -42,15 +42,10 @@ class TrainingEnd:
     _links: MemberLinks
     _checkpoints: CheckpointWriter
     _tasks: TaskRunner
-    _guard: StepGuard = field(init=False)  # exists after start()
 
     def __post_init__(self) -> None:
         self._ranks = local_ranks.current()
         self.stop_wanted = False  # the script has called `run.stop()`
-
-    def start(self, guard: StepGuard) -> None:
-        """Set the detector of bad steps, which exists only once the model and optimizers are known."""
-        self._guard = guard
 
     def is_stopping(self) -> bool:
         """Return whether training ends now because the script has called ``run.stop()``.
@@ -177,7 +172,7 @@ class TrainingEnd:
             stopped=self._state.end_reason in ("stop", "left", INTERRUPTED),
             cursor=self._state.cursor,
             cuts=history.cuts,
-            skipped_steps=self._guard.skipped_steps,
+            skipped_steps=format_steps(history.guard.skipped),
         )
 
     def _why_inexact(self) -> str:

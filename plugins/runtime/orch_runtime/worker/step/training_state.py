@@ -4,7 +4,7 @@ The notation State(s) means the state at the start of step s, where operations s
 
 A worker can receive a state from a member or from a checkpoint. That state is loaded into the script's model and
 optimizers when the next batch begins, so that code which the script runs earlier cannot alter it.
-`state_handover.py` and `checkpoint_restore.py` obtain such a state, and pass it to :meth:`TrainingState.adopt`.
+`task_runner.py` and `checkpoint_restore.py` obtain such a state, and pass it to :meth:`TrainingState.adopt`.
 """
 
 import logging
