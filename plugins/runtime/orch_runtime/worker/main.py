@@ -18,7 +18,7 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import cache, partial
 
@@ -379,10 +379,8 @@ def _end_now(codes: list[int]) -> None:
     multiprocessing.util._exit_function()  # type: ignore[attr-defined]  # ends child processes, and removes semaphores
     logging.shutdown()  # flushes handlers that buffer their records
     for stream in (sys.stdout, sys.stderr):
-        try:
+        with suppress(OSError, ValueError):
             stream.flush()
-        except OSError, ValueError:
-            pass
     os._exit(codes[0] if codes else 1)
 
 

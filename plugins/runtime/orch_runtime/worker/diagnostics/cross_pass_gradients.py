@@ -15,12 +15,11 @@ tracking keeps no tensor alive.
 import logging
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Iterable, Mapping, Sequence, ValuesView
 from dataclasses import dataclass
 from functools import cache
 from itertools import islice
 from pathlib import Path
-from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -215,12 +214,11 @@ class _Operation:
     written: tuple[int | str, ...] = ()  # arguments, by position or name
     replaces: bool = False  # it does not read what it overwrites
     draws: bool = False  # random numbers
-    is_view: bool = False
 
 
 @cache
 def _operation(func: Any) -> _Operation:
-    """Describe the PyTorch operator `func`: which arguments it modifies, and whether it is random or makes a view."""
+    """Describe the PyTorch operator `func`: which arguments it modifies, and whether it is random."""
     schema = getattr(func, "_schema", None)
     if schema is None:
         return _Operation(computes=True)  # an operator of higher order, such as flex_attention
@@ -234,7 +232,6 @@ def _operation(func: Any) -> _Operation:
         written=written,
         replaces=name in REPLACING or draws or any(isinstance(at, str) for at in written),
         draws=draws,
-        is_view=bool(aliased) and not written,
     )
 
 
@@ -296,20 +293,15 @@ def _describe(tensor: Tensor, address: int) -> Leftover:
 
     Call this while the tensor is being read, when the script's frames are on the stack.
     """
-    name = next((found for frame in script_frames() if (found := _name_of(address, frame.f_locals))), "")
+    frames = [frame for frame in callers(sys._getframe(1)) if _is_of_script(frame.f_code.co_filename)]
+    name = next((found for frame in frames if (found := _name_of(address, frame.f_locals))), "")
     kind = f"{str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
-    return Leftover(name, kind, script_line())
+    where = f"line {frames[0].f_lineno} of {Path(frames[0].f_code.co_filename).name}" if frames else ""
+    return Leftover(name, kind, where)
 
 
-def script_line() -> str:
-    """Return the line that the script is executing, such as "line 17 of train.py"."""
-    return next((f"line {frame.f_lineno} of {Path(frame.f_code.co_filename).name}" for frame in script_frames()), "")
-
-
-def script_frames() -> Iterator[FrameType]:
-    """Yield the calling frames that belong neither to torch nor to orch, the innermost one first."""
-    files = ((frame, frame.f_code.co_filename) for frame in callers(sys._getframe(1)))
-    return (frame for frame, file in files if not (file.startswith(_TORCH) or is_orch_file(file)))
+def _is_of_script(file: str) -> bool:
+    return not (file.startswith(_TORCH) or is_orch_file(file))
 
 
 def _name_of(address: int, variables: Mapping[str, Any]) -> str:

@@ -45,14 +45,8 @@ def _install() -> None:
 def _total_norm(
     original: Callable[..., Tensor], tensors: Iterable[Tensor], norm_type: float = 2.0, *args: Any, **kwargs: Any
 ) -> Tensor:
-    return original(_reported(tensors, norm_type), norm_type, *args, **kwargs)
-
-
-def _reported(tensors: Iterable[Tensor], norm_type: float) -> Iterable[Tensor]:
-    """Notify the watchers if necessary, and return `tensors` or, if they were read for that, a list of them."""
-    if float(norm_type) == 2:
-        return tensors
-    listed = [tensors] if isinstance(tensors, Tensor) else [*tensors]
-    for watcher in [*_watchers]:
-        watcher.note_other_norm(listed)
-    return listed
+    if float(norm_type) != 2:
+        tensors = [tensors] if isinstance(tensors, Tensor) else [*tensors]  # an iterator can be read only once
+        for watcher in [*_watchers]:
+            watcher.note_other_norm(tensors)
+    return original(tensors, norm_type, *args, **kwargs)

@@ -509,7 +509,7 @@ def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
     if isinstance(reading.scope, ast.Module):
         return ""
     for inner in code.co_consts:
-        if isinstance(inner, CodeType) and inner.co_firstlineno < loop.lineno and inner.co_name not in _COMPREHENSIONS:
+        if isinstance(inner, CodeType) and inner.co_firstlineno < loop.lineno and inner.co_name != "<genexpr>":
             for name in sorted(_reassigned(item, loop.body) & {*inner.co_freevars}):
                 return f"sets {name}, which {inner.co_name}() reads from outside of it"
     return ""
@@ -533,9 +533,6 @@ def _changed_data(first_part: Sequence[ast.AST]) -> str:
         if is_tensors and data.lineno < min(ends, default=0):
             return ast.unparse(data)
     return ""
-
-
-_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 
 
 def _catches_all(handler: ast.ExceptHandler) -> bool:

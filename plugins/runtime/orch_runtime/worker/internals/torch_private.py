@@ -7,8 +7,6 @@ from typing import Any
 
 import torch
 
-from orch_runtime.worker.internals.frame_variables import callers
-
 
 def call_after_backward(callback: Callable[[], None]) -> None:
     """Run `callback` when the current backward pass ends. Call this from an autograd hook."""
@@ -18,15 +16,6 @@ def call_after_backward(callback: Callable[[], None]) -> None:
 def is_in_backward() -> bool:
     """Return whether the autograd engine is running a backward pass in this thread."""
     return torch._C._current_graph_task_id() != -1
-
-
-def is_starting_backward() -> bool:
-    """Return whether the current operation comes from ``backward()`` creating the initial gradient of the loss.
-
-    The result is false for operations of the script itself and of ``autograd.grad``.
-    """
-    autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
-    return autograd[:2] == ["_make_grads", "backward"]
 
 
 def is_alias(first: torch.Tensor, second: torch.Tensor) -> bool:

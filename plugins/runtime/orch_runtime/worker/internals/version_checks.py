@@ -9,6 +9,7 @@ import torch
 from orch_runtime.tested_versions import Needs, admit, missing
 from orch_runtime.worker.internals import frame_variables, loop_exit
 
+OF_FRAME = "f_lasti f_code.co_positions f_code.co_qualname"
 OF_TORCH = (
     "_C.DisableTorchFunctionSubclass "
     "_C._AutoDispatchBelowADInplaceOrView _C._DisableTorchDispatch _C._current_graph_task_id _C._set_grad_enabled "
@@ -25,10 +26,6 @@ def check_versions() -> list[str]:
     """
     warnings = admit("python", platform.python_version(), PYTHON), admit("torch", str(torch.__version__), TORCH)
     return [warning for warning in warnings if warning]
-
-
-def _python_names() -> Iterator[str]:
-    yield from missing(sys._getframe(), "frame", "f_lasti f_code.co_positions f_code.co_qualname")
 
 
 def _python_behaviour() -> Iterator[str]:
@@ -119,5 +116,5 @@ def _backward_is_replaceable() -> bool:
     return bool(calls)
 
 
-PYTHON = Needs(_python_names, _python_behaviour)
+PYTHON = Needs(lambda: missing(sys._getframe(), "frame", OF_FRAME), _python_behaviour)
 TORCH = Needs(lambda: missing(torch, "torch", OF_TORCH), _torch_behaviour)

@@ -338,7 +338,7 @@ class LoopSetup:
 
     def is_merged_total(self, caller: FrameType) -> bool:
         """Return whether `caller` is passing a running total that may cover the samples of all workers already."""
-        return self.context.whole_batch.findings.has_merged and is_passing_total(caller)
+        return self.context.whole_batch.findings.has_merged and is_passing_total(caller.f_code, caller.f_lasti)
 
     def sum(self, value: Any, caller: FrameType) -> float:
         """Implement ``run.sum``: return the sum of `value` over all members. A merged total counts once.

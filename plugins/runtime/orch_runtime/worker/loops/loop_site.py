@@ -12,11 +12,10 @@ import msgspec
 import torch
 from torch import Tensor
 
-from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.internals.frame_variables import namespace
 from orch_runtime.worker.internals.loop_body import Body
 from orch_runtime.worker.sharded import local_shards
-from orch_runtime.worker.state.packing import Packer, tensors_in
+from orch_runtime.worker.state.packing import tensors_in
 from orch_runtime.worker.trials.outcomes import Outcome
 from orch_runtime.worker.trials.unmerged import Unmerged
 from orch_runtime.worker.user_code.script_code import is_own
@@ -31,6 +30,7 @@ from orch_runtime.worker.variables.object_changes import (
     Snapshot,
     can_send,
     detached,
+    size_of,
 )
 from orch_runtime.worker.variables.pass_variables import PassVariables, undoable
 from orch_runtime.worker.variables.script_state import TEMPORARY_BYTES
@@ -132,7 +132,7 @@ class LoopSite:
             return Observation(Outcome(None, results), changed, places, {})
         created = self._created(changed, start)
         for path, (operation, value) in [*changed.items()]:
-            size = _size_of(value)
+            size = size_of(value)
             holder = start.table.holders.get(path[:-1])
             is_layer_cache = isinstance(holder, dict) and "_buffers" in holder and (size or 0) > TEMPORARY_BYTES
             if path in created:
@@ -232,23 +232,11 @@ class _Budget:
         """Return a copy of `value` if it can be sent and there is room for it, and otherwise its shape."""
         if type(value) in SCALARS:
             return value
-        size = _size_of(value)
+        size = size_of(value)
         if size is None or size > self._left:
             return _shape_of(value)
         self._left -= size
         return detached(value)
-
-
-def _size_of(value: Any) -> int | None:
-    """Return the bytes of the tensors and arrays in `value`, or None if it cannot be sent."""
-    if type(value) in SCALARS:
-        return 0
-    packer = Packer()
-    try:
-        packer.pack(value, "")
-    except ConfigurationError, TypeError:
-        return None
-    return sum(tensor.nbytes for tensor in packer.tensors)
 
 
 def _shape_of(value: Any) -> dict[str, Any]:
@@ -280,7 +268,7 @@ def _is_of_batch(value: Any, lasting: Iterable[int]) -> bool:
         return False
     return (
         isinstance(value, Tensor)
-        or _size_of(value) is not None
+        or size_of(value) is not None
         or bool(tensors_in([value, getattr(value, "__dict__", {})]))
     )
 

@@ -6,12 +6,12 @@ A script that is started without `orch run` gets the settings of a job with one 
 import os
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_core.contracts import codec, device_messages, rollback
-from orch_core.contracts.cursor import Reshardings, parse_reshardings
+from orch_core.contracts.cursor import parse_reshardings
 from orch_core.contracts.device_messages import HostDevices
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
@@ -125,14 +125,14 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
 
 def _alone(environment: Mapping[str, str]) -> WorkerSettings:
     summary = environment.get("ORCH_SUMMARY")
-    reshardings = _reshardings(environment)
+    reshardings = _parsed(environment, "ORCH_SHARDS", parse_reshardings, "1", advice="; give a number of shards")
     location = environment.get("ORCH_CHECKPOINT", "")
     resumes = [name for name in ("ORCH_RESUME", "ORCH_AUTO_RESUME") if environment.get(name, "") not in ("", "0")]
     if resumes and not location:
         raise ConfigurationError(f"{resumes[0]} is set: set ORCH_CHECKPOINT, too, to where the checkpoints are")
     if len(resumes) > 1:
         raise ConfigurationError(f"{' and '.join(resumes)} exclude each other: unset one of them")
-    steps, seconds = _interval(environment.get("ORCH_CHECKPOINT_EVERY") or "60s")
+    steps, seconds = _parsed(environment, "ORCH_CHECKPOINT_EVERY", read_interval, "60s")
     if (threads := _integer(environment, "ORCH_THREADS", 1)) < 1:
         raise ConfigurationError(f"ORCH_THREADS is {threads}: give 1 or more")
     spec = JobSpec(
@@ -166,34 +166,25 @@ def _with_guard(spec: JobSpec, environment: Mapping[str, str]) -> JobSpec:
         raise ConfigurationError(f"ORCH_GUARD_OPT is {environment['ORCH_GUARD_OPT']!r}: give NAME=VALUE NAME=VALUE ...")
     if guard == "off" and pairs:
         raise ConfigurationError("ORCH_GUARD_OPT has no effect with ORCH_GUARD=off: unset one of them")
-    try:
-        parse_steps(steps)
-    except ValueError as error:
-        raise ConfigurationError(f"ORCH_SKIP_STEPS is {steps!r}: {error}") from error
+    _parsed(environment, "ORCH_SKIP_STEPS", parse_steps)
     options = {name: value for name, _, value in pairs}
     return replace(spec, guard="" if guard == "off" else guard, guard_options=options, skip_steps=steps)
 
 
-def _interval(text: str) -> tuple[int, float]:
-    """Parse ORCH_CHECKPOINT_EVERY into (steps, seconds), of which only one is set."""
+def _parsed[T](
+    environment: Mapping[str, str], name: str, parse: Callable[[str], T], default: str = "", *, advice: str = ""
+) -> T:
+    """Parse the variable `name`, or `default` if it is unset or empty. Raises ConfigurationError."""
+    text = environment.get(name) or default
     try:
-        return read_interval(text)
+        return parse(text)
     except ValueError as error:
-        raise ConfigurationError(f"ORCH_CHECKPOINT_EVERY is {text!r}: {error}") from error
-
-
-def _reshardings(environment: Mapping[str, str]) -> Reshardings:
-    text = environment.get("ORCH_SHARDS") or "1"
-    try:
-        return parse_reshardings(text)
-    except ValueError as error:
-        raise ConfigurationError(f"ORCH_SHARDS is {text!r}: {error}; give a number of shards") from error
+        raise ConfigurationError(f"{name} is {text!r}: {error}{advice}") from error
 
 
 def _integer(environment: Mapping[str, str], name: str, default: int) -> int:
     text = environment.get(name, "")
     try:
-        value = int(text) if text else default
+        return int(text) if text else default
     except ValueError as error:
         raise ConfigurationError(f"{name} is {text!r}: it should be an integer") from error
-    return value

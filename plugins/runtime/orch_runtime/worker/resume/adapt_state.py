@@ -380,7 +380,8 @@ def _keep_precision(
     uninterrupted run.
     """
     for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
-        if name in saved.state and (held := optimizer.state.get(parameter)) and parameter.dtype == before.dtype(name):
+        held = optimizer.state.get(parameter) if name in saved.state else None
+        if held and parameter.dtype == before.model[name].dtype:
             for key, value in saved.state[name].items():
                 if isinstance(value, Tensor) and key in held and held[key].dtype != value.dtype:
                     held[key] = value

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from orch_runtime.local.parameter_names import bare, true_names
@@ -96,9 +95,6 @@ class SavedState:
             own=unpack(packed["own"], self._tensors) if "own" in packed else None,
             initial=initial,
         )
-
-    def dtype(self, name: str) -> torch.dtype:
-        return self.model[name].dtype
 
     def _groups(self, rows: Iterable[Any]) -> list[Group]:
         return [Group([self._true_names.get(name, name) for name in members], options) for members, options in rows]

@@ -11,28 +11,11 @@ from typing import Any, NoReturn
 import torch
 
 _OPERATORS = ["add", "and", "floordiv", "matmul", "mod", "mul", "or", "pow", "sub", "truediv", "xor"]
-_USES = (
-    *(f"{side}{operator}" for operator in _OPERATORS for side in ("", "r")),
-    *[
-        "abs",
-        "array",
-        "bool",
-        "call",
-        "float",
-        "format",
-        "getitem",
-        "index",
-        "int",
-        "invert",
-        "iter",
-        "neg",
-        "reduce_ex",
-        "round",
-        "setitem",
-        "str",
-    ],
-    *["contains", "eq", "ge", "gt", "le", "lt", "ne"],
-)
+_UNARY = ["abs", "invert", "neg", "round"]
+_COMPARISONS = ["eq", "ge", "gt", "le", "lt", "ne"]
+_CONVERSIONS = ["array", "bool", "float", "format", "index", "int", "reduce_ex", "str"]
+_ACCESSES = ["call", "contains", "getitem", "iter", "setitem"]
+_USES = (*_OPERATORS, *(f"r{name}" for name in _OPERATORS), *_UNARY, *_COMPARISONS, *_CONVERSIONS, *_ACCESSES)
 
 
 class Unmerged:

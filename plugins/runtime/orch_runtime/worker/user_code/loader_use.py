@@ -6,10 +6,11 @@ A guess may be wrong, so the caller must end the job if the script trains on bat
 import ast
 import dis
 import functools
-import inspect
 import linecache
 from collections.abc import Iterator, Sequence
 from types import CodeType, FrameType
+
+from orch_runtime.worker.internals.loop_body import frames_to_loop
 
 _WITHOUT_GRADIENTS = ("no_grad", "inference_mode")
 #: The parts of a condition that can be evaluated without calling the script's functions.
@@ -27,8 +28,7 @@ def skips_backward(frame: FrameType) -> bool:
     That is so if the body's `backward()` is under a condition that is false for the whole loop, as `if is_training:`
     may be. It is also so if the body turns gradients off, and has no other backward pass.
     """
-    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as a progress bar
-        frame = frame.f_back
+    frame = frames_to_loop(frame)[-1]
     if (loop := _loop_at(frame.f_code, frame.f_lineno)) is None:
         return False
     reached = [*_reached(loop.body, loop, frame)]

@@ -60,7 +60,9 @@ class FoundState(RebuiltState):
         """Follow the script to a loop over epochs or batches, whose next item `frame` is fetching."""
         self.objects.scopes = self._outer_scopes | scopes_of(frame)
         self.objects.unread = {
-            (scope_name(caller), name) for caller in script_frames(frame) for name in unread_variables(caller)
+            (scope_name(caller), name)
+            for caller in script_frames(frame)
+            for name in unread_variables(caller.f_code, caller.f_lasti)
         }
 
     def begin_epoch(self, *, is_repeated: bool) -> None:

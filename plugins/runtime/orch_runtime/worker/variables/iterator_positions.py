@@ -12,6 +12,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from types import GeneratorType
 from typing import Any
 
@@ -38,10 +39,8 @@ def idle_iterators(table: Table) -> dict[Path, object]:
     marks = {}
     for path, entry in table.entries.items():
         if entry.kind is Kind.OPAQUE and _is_unfinished(entry.value):
-            try:
+            with suppress(_Running):
                 marks[path] = _mark(entry.value, MAX_DEPTH)
-            except _Running:
-                continue
     return marks
 
 

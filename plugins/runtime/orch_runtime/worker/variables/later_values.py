@@ -81,7 +81,7 @@ def later_places(
             if type(value) not in SCALARS and (callable(value) or id(value) in lasting or _is_machinery(value))
         }
         if frame.f_back is loop:  # an argument such as the epoch is the same for all parts of the batch
-            passed = variable_liveness.passed_variables(loop, frame.f_code)
+            passed = variable_liveness.passed_variables(loop.f_code, loop.f_lasti, frame.f_code)
             fixed = frame_variables.seen(loop, {*passed.values()}.difference(temporaries, changing))
             excluded |= {name for name, given in passed.items() if fixed.get(given, fixed) is variables.get(name)}
         accesses = variable_liveness.read_later(frame)
@@ -96,7 +96,8 @@ def read_too_early(callers: Callers, body: Body, temporaries: Collection[str]) -
     An example is `y` in ``len(y) * train_step(x, y)``. Merging it in `train_step` would come too late.
     """
     for frame in (*callers.helpers, callers.loop):
-        for name, value in sorted(frame_variables.seen(frame, variable_liveness.read_before(frame)).items()):
+        names = variable_liveness.read_before(frame.f_code, frame.f_lasti)
+        for name, value in sorted(frame_variables.seen(frame, names).items()):
             is_counter = name in body.targets and isinstance(value, int)
             is_of_batch = name in temporaries if frame is callers.loop else isinstance(value, Tensor)
             if is_of_batch and not is_counter:

@@ -274,14 +274,19 @@ def sendable(changes: Changes, limit_bytes: float) -> Changes:
 
 
 def can_send(value: Any, limit_bytes: float) -> bool:
+    return type(value) in SCALARS or ((size := size_of(value)) is not None and size <= limit_bytes)
+
+
+def size_of(value: Any) -> int | None:
+    """Return the bytes of the tensors and arrays in `value`, or None if it cannot be sent."""
     if type(value) in SCALARS:
-        return True
+        return 0
     packer = Packer()
     try:
         packer.pack(value, "")
     except ConfigurationError, TypeError:
-        return False
-    return sum(tensor.nbytes for tensor in packer.tensors) <= limit_bytes
+        return None
+    return sum(tensor.nbytes for tensor in packer.tensors)
 
 
 def apply(table: Table, changes: Changes) -> list[Path]:

@@ -6,7 +6,7 @@ must count only once.
 
 import ast
 import functools
-from types import CodeType, FrameType
+from types import CodeType
 
 from orch_runtime.worker.user_code.syntax_trees import parsed
 from orch_runtime.worker.variables.variable_liveness import running_call
@@ -14,13 +14,9 @@ from orch_runtime.worker.variables.variable_liveness import running_call
 COLLECTS = ("append", "extend", "update")
 
 
-def is_passing_total(caller: FrameType) -> bool:
-    """Return whether an argument of the call that `caller` is making is computed from a running total."""
-    return _is_passing_total(caller.f_code, caller.f_lasti)
-
-
 @functools.cache
-def _is_passing_total(code: CodeType, instruction: int) -> bool:
+def is_passing_total(code: CodeType, instruction: int) -> bool:
+    """Return whether an argument of the call at the offset `instruction` is computed from a running total."""
     call = running_call(code, instruction)
     return call is not None and any(_names(argument) & _totals(code.co_filename) for argument in call.args)
 

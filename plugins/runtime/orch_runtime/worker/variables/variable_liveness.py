@@ -64,16 +64,13 @@ def read_around(scope: ast.AST, statement: ast.stmt) -> set[str]:
     return {access[0] for access in chain(_reads([statement], (0, 0), set()), later, *repeated)}
 
 
-def unread_variables(frame: FrameType) -> frozenset[str]:
-    """Return the variables that `frame` will certainly assign again before it reads them, such as the last batch.
-
-    A resumed script begins all loops around the frame's position anew, so each of them counts from its start.
-    """
-    return _unread_variables(frame.f_code, frame.f_lasti)
-
-
 @functools.cache
-def _unread_variables(code: CodeType, instruction: int) -> frozenset[str]:
+def unread_variables(code: CodeType, instruction: int) -> frozenset[str]:
+    """Return the variables that `code` will certainly assign again before it reads them, such as the last batch.
+
+    The code is at the offset `instruction`. A resumed script begins all loops around that position anew, so each of
+    them counts from its start.
+    """
     if (scope := scope_of(code)) is None:
         return frozenset()
     at = _position(code, instruction)
@@ -105,17 +102,13 @@ def _loops_around(scope: ast.AST, at: Position) -> list[ast.For | ast.While]:
     return [loop for loop in loops if (loop.lineno, 0) < at <= _end(loop)]
 
 
-def read_before(frame: FrameType) -> frozenset[str]:
-    """Return the names of the variables to the left of the call that `frame` is executing, in the same statement.
+@functools.cache
+def read_before(code: CodeType, instruction: int) -> frozenset[str]:
+    """Return the names of the variables to the left of the call at the offset `instruction`, in the same statement.
 
     For example, while `f` runs in ``len(y) * f(x)``, the result includes `y`. Python has usually read such variables
     already. So if orch assigns new values to them during the call, the statement still uses the old ones.
     """
-    return _read_before(frame.f_code, frame.f_lasti)
-
-
-@functools.cache
-def _read_before(code: CodeType, instruction: int) -> frozenset[str]:
     _, line, _, column = next(islice(code.co_positions(), instruction // 2, None))
     nodes = [*ast.walk(scope_of(code) or ast.Pass())]
     call = next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == (line, column)), None)
@@ -162,16 +155,12 @@ def running_call(code: CodeType, instruction: int) -> ast.Call | None:
     return next((node for node in nodes if isinstance(node, ast.Call) and _end(node) == end), None)
 
 
-def passed_variables(caller: FrameType, callee: CodeType) -> dict[str, str]:
-    """Map the parameters of `callee` to the variables that `caller` is passing for them.
+@functools.cache
+def passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dict[str, str]:
+    """Map the parameters of `callee` to the variables that `code` passes for them at the offset `instruction`.
 
     Parameters that `callee` reassigns, and arguments that are not plain variables, are left out.
     """
-    return _passed_variables(caller.f_code, caller.f_lasti, callee)
-
-
-@functools.cache
-def _passed_variables(code: CodeType, instruction: int, callee: CodeType) -> dict[str, str]:
     call = running_call(code, instruction)
     if call is None or (function := scope_of(callee)) is None or any(isinstance(arg, ast.Starred) for arg in call.args):
         return {}
