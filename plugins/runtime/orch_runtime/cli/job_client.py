@@ -12,6 +12,7 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder, job_host
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.status_types import StatusJson
 
 Inspect = Callable[[Sequence[str], str, str], StatusJson]
@@ -101,7 +102,7 @@ def inspect(path: Path, ask: Inspect | None = None) -> StatusJson:
         try:
             agents = collect(path)
         except OrchError as error:
-            click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
+            print_notice(f"the hosts of job {path.name} cannot be asked: {error}")
         if not folder.is_unfinished(path):
             raise Unreachable(f"job {path.name} has ended")
     try:

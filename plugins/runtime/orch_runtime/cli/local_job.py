@@ -13,12 +13,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import click
-
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_runtime.agent import folder
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import resume_command
 
@@ -81,9 +80,9 @@ def await_coordinator(root: Path, name: str | None) -> Path:
             return running.popitem()[1]
         if not has_explained:
             has_explained = True
-            click.echo(f"orch: waiting for {command} in {os.getcwd()}; for one on another host, give --join", err=True)
+            print_notice(f"waiting for {command} in {os.getcwd()}; for one on another host, give --join")
             if others := [path.name for path in folder.living(root) if "@" not in path.name]:
-                click.echo(f"orch: job {others[0]} starts its own workers: enlarge it with orch scale", err=True)
+                print_notice(f"job {others[0]} starts its own workers: enlarge it with orch scale")
         time.sleep(POLL_S)
     raise ConfigurationError(f"no coordinator has started in {root}: run {command} first, or give --join HOST:PORT")
 

@@ -11,8 +11,6 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
-import click
-
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import OrchError
@@ -22,6 +20,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
 from orch_core.network import links
 from orch_runtime.agent import saved_states
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.protocol.agent import quorum_recovery
 from orch_runtime.protocol.agent.quorum_recovery import RestartSchedule
@@ -145,7 +144,7 @@ def while_joining(
 
     def report(event: Event) -> None:
         with contextlib.suppress(OSError):
-            click.echo(f"orch: {event.text}", err=True)
+            print_notice(event.text)
 
     with contextlib.closing(QuorumWatch(folder, job, agent, lambda: saved, make_launcher, report)) as watch:
         watch.start()

@@ -12,8 +12,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-import click
-
 from orch_core.contracts import codec
 from orch_core.contracts.address import host_of, joined
 from orch_core.contracts.cluster_state import ClusterState
@@ -32,6 +30,7 @@ from orch_runtime.cluster.results import host_release
 from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.curves import file_format
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import DashboardOptions
 from orch_runtime.frontend.output import final_state
 from orch_runtime.frontend.output.final_state import Role
@@ -195,7 +194,7 @@ def _end(path: Path, job: JobFile, launcher: Launcher, make_summary: Callable[[]
     undelivered = host_release.Undelivered()
     submission = read(path)
     if hosts_vanish(job.spec):
-        with receiving(path, job, lambda text: click.echo(f"orch: {text}", err=True)) as receiver:
+        with receiving(path, job, print_notice) as receiver:
             for name in launcher.agents() if must_stop else ():
                 launcher.stop(name)
             wait_s = host_release.EXIT_WAIT_S + job.spec.grace_s * must_stop

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-import click
-
 from orch_core import plugins
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import DashboardOptions
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ def show_dashboard(
             dashboard.receive_at(host or receiving_host(job))
         messages = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
         if attaches:
-            stack.enter_context(attached(dashboard, plugin, folder.path, _warn))
+            stack.enter_context(attached(dashboard, plugin, folder.path, print_notice))
         remedy = "" if dashboard.receiver_to_attach() else "; unset it to see this job in the dashboard"
         messages += [f"telemetry is sent to {to} because {name} is set{remedy}" for name, to in configured.items()]
         if ENDPOINT in configured:
@@ -79,10 +78,6 @@ def show_dashboard(
         if receiver := dashboard.receiver():
             os.environ.update(sending_to(receiver, os.environ) | with_headers(dashboard.receiver_headers(), os.environ))
         yield DashboardInfo(messages, dashboard.receiver_for_hosts(), dashboard)
-
-
-def _warn(text: str) -> None:
-    click.echo(f"orch: {text}", err=True)
 
 
 def _endpoints() -> list[str]:

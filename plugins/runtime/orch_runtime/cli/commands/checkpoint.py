@@ -30,6 +30,7 @@ from orch_runtime.checkpoints import (
 )
 from orch_runtime.checkpoints.tensors import Stored
 from orch_runtime.cli.job_client import running, send_command
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import job_option, json_option, location_of, location_option
 from orch_runtime.frontend.output import final_state
 from orch_runtime.frontend.output.read_progress import read_progress, sized
@@ -77,7 +78,7 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
     store = _store(job, location)
-    rows = listed(store, _complain)
+    rows = listed(store, print_notice)
     if as_json:
         click.echo(json.dumps(rows, indent=2))
         return
@@ -154,7 +155,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     def attempt(entry: Entry) -> Mapping[str, str] | None:
         manifest = manifests.read(store, entry.name)
         if form in ("pt", "dcp") and (table_bytes := block_index.total_bytes(manifest)):
-            _complain(
+            print_notice(
                 f"the format {form} needs whole tables, so {sized(table_bytes)} are mapped into memory from a "
                 f"temporary file beside {path}; an export to .safetensors needs only a small buffer"
             )
@@ -164,7 +165,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
             except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
                 raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
 
-    chosen, missing = read_chosen(store, name, attempt, _complain)
+    chosen, missing = read_chosen(store, name, attempt, print_notice)
     _report_trust(chosen.trust)
     click.echo(f"{what} of {chosen.name} are in {path}")
     for tensor, dtype in (missing or {}).items():
@@ -224,7 +225,7 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
         if unsent is not None:
             manifests.delete(unsent, entry.name)  # the local copy no longer awaits upload
 
-    chosen, _ = read_chosen(store, name, attempt, _complain)
+    chosen, _ = read_chosen(store, name, attempt, print_notice)
     _report_trust(chosen.trust)
     click.echo(f"{chosen.name} is copied to {destination.rstrip('/')}/{chosen.manifest['job']}/{chosen.name}")
 
@@ -257,7 +258,7 @@ def rm(name: str, job: str | None, location: str | None) -> None:
     ]
     records = [key for key in store.list(f"{name}-") if starts.is_record(key)]
     try:
-        for chosen in matching if matching or records else [choose(store, name, _complain).name]:
+        for chosen in matching if matching or records else [choose(store, name, print_notice).name]:
             manifests.delete(store, chosen)
             click.echo(f"{chosen} is deleted")
         for key in records:
@@ -282,7 +283,7 @@ def now(job: str | None) -> None:
 
 
 def _choose(store: CheckpointStore, wanted: str | None) -> tuple[str, Trust]:
-    entry = choose(store, wanted, _complain)
+    entry = choose(store, wanted, print_notice)
     return entry.name, entry.trust
 
 
@@ -297,20 +298,16 @@ def _store(job: str | None, location: str | None) -> CheckpointStore:
     has saved checkpoints, and return the first that still has one. If all are empty, return the first.
     """
     if location is not None:
-        return store_in(location_of(location), job, _complain)
+        return store_in(location_of(location), job, print_notice)
     path = folder.find(folder.home(), job, living=False)
     try:
         missing_marks.write(path.parent, None, path.name, "")
     except ConfigurationError as error:
-        _complain(str(error))
-    stores = [store_of(path, spec, _complain) for spec in locations(path)]
+        print_notice(str(error))
+    stores = [store_of(path, spec, print_notice) for spec in locations(path)]
     if not stores:
         return store_of(path, folder.read_description(path).spec)
     return next((store for store in stores if manifests.found(store)), stores[0])
-
-
-def _complain(text: str) -> None:
-    click.echo(f"orch: {text}", err=True)
 
 
 def _size(own: int, parts: int, pooled: int) -> str:

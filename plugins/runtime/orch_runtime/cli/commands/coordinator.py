@@ -26,6 +26,7 @@ from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
 from orch_runtime.agent.folder import held, home
 from orch_runtime.cli import local_job
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import job_settings
 from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.network_options import TOKEN, check_addresses, option, token, token_options
@@ -145,7 +146,7 @@ def _start(options: RunOptions, given: dict[str, Any], identity: local_job.Ident
 
 def _show(text: str) -> None:
     with contextlib.suppress(OSError):  # a closed terminal must not end the coordinator
-        click.echo(f"orch: {text}", err=True)
+        print_notice(text)
 
 
 def _replica(text: str) -> CoordinatorAddress:
@@ -183,9 +184,9 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
         with own.serving():
             log = BoundedLog(folder / "coordinator.log")
             logging.basicConfig(handlers=[log], level=logging.INFO, format=LOG_FORMAT)
-            click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
+            print_notice(f"coordinator {me} of job {job.job}, in {folder}")
             for message in pinned:
-                click.echo(f"orch: {message}", err=True)
+                print_notice(message)
             failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
             raise_priority(inherit=True)
             cluster_state = asyncio.run(run_replica(job, me, own.replica, _viewer(job, folder.parent, own.look)))
@@ -194,7 +195,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             how = f" with --job {job.job}; its workers keep training until they end" if job.is_short_form else ""
             _show(f"coordinator {me} ends before the job {job.job}: start it again{how}")
             return INTERRUPTED
-        click.echo(f"orch: job {job.job} {_ended(cluster_state, folder, before=job.started_at)}", err=True)
+        print_notice(f"job {job.job} {_ended(cluster_state, folder, before=job.started_at)}")
         ended_at = max(event.at for event in cluster_state.events)
         failure = cluster_state.failure
         summary = summarize(
@@ -211,7 +212,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
         run = replace(job, started_at=cluster_state.started_at)
         summary = judge(summary, run, folder.parent, Role.PART, has_failed_to_save=has_failed_last(cluster_state))
         if summary.failure is not None and failure is None:
-            click.echo(f"orch: {summary.failure.message}", err=True)
+            print_notice(summary.failure.message)
         write_summary(summary, folder / OUTCOME)
     return exit_code(summary.status, summary.failure)
 

@@ -12,6 +12,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import worker_and_local_rank, worker_order
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import collect
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import shown_job_option
 from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
 
@@ -49,14 +50,14 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         tail.read(_paths(path, worker))  # output written between the last read and the end of the job
     tail.end()
     for line in _about(shown, job):
-        click.echo(f"orch: {line}", err=True)
+        print_notice(line)
 
 
 def _collect(path: Path) -> None:
     try:
         collect(path)
     except OrchError as error:
-        click.echo(f"orch: newer output cannot be fetched: {error}", err=True)
+        print_notice(f"newer output cannot be fetched: {error}")
 
 
 def _about(path: Path, job: str | None) -> list[str]:

@@ -10,6 +10,7 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import option_table, required_plugins
 from orch_runtime.frontend.options.command_line import split_own
 from orch_runtime.frontend.options.option_layer import OptionLayer
@@ -58,7 +59,7 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
         click.echo(shown)
         return 0
     _enter_directory(described, path)
-    click.echo(f"orch: {shown}", err=True)
+    print_notice(shown)
     if words[0] == "run" and "--config" not in words[: len(words) - len(described.spec.args)]:
         words = ("run", "--config", "off", *words[1:])  # a file may have appeared since the job began
     return ctx.find_root().command.main([*words], prog_name="orch", standalone_mode=False, obj=words)
@@ -84,7 +85,7 @@ def _with_variables(words: tuple[str, ...]) -> tuple[str, ...]:
     names = [str(FLAGS[flag].variable) for flag in variables if variables[flag] != recorded.get(flag)]
     if not names:
         return words
-    click.echo(f"orch: the environment comes before the job's own options: {', '.join(names)}", err=True)
+    print_notice(f"the environment comes before the job's own options: {', '.join(names)}")
     kept = OptionLayer(variables).fill_in(recorded)
     new = option_table.as_words({flag: values for flag, values in variables.items() if flag in recorded})
     return ("run", *option_table.as_words(kept), *new, *words[1 + len(orch_args) :])
@@ -100,7 +101,7 @@ def _await_end(path: Path) -> None:
         return
     if not _is_stopping(path):
         raise ConfigurationError(f"job {folder.job_of(path)} is running: there is nothing to resume")
-    click.echo(f"orch: waiting for job {folder.job_of(path)} to stop", err=True)
+    print_notice(f"waiting for job {folder.job_of(path)} to stop")
     while folder.is_living(path):
         time.sleep(POLL_S)
 

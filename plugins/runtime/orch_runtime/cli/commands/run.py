@@ -21,6 +21,7 @@ from orch_core import failpoints, plugins
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import job_variables, slurm_options
 from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
 from orch_runtime.frontend.options.run_command import RunCommand
@@ -114,7 +115,7 @@ def _warn_about_allocation(options: RunOptions) -> None:
     """
     context = click.get_current_context(silent=True)
     for warning in slurm_options.warnings(options, (context and context.command.name) or "run"):
-        click.echo(f"orch: {warning}", err=True)
+        print_notice(warning)
 
 
 def _with_warnings(options: RunOptions) -> RunOptions:

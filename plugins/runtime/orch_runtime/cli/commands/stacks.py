@@ -17,6 +17,7 @@ from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.spawn.orphan_guardian import MARKER
 from orch_runtime.cli import job_client
 from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import job_option, json_option
 from orch_runtime.frontend.output import stack_report
 from orch_runtime.local import proc, stack_dumps, stack_frames
@@ -39,7 +40,7 @@ def command(as_json: bool, threads: bool, everything: bool, job: str | None) -> 
     """
     path = job_client.running(job)
     if sys.stderr.isatty():
-        click.echo("orch: asking the workers for their stacks", err=True)
+        print_notice("asking the workers for their stacks")
     found, has_leader = _gather(path)
     report = stack_report.build(folder.job_of(path), found, has_leader=has_leader, all_threads=threads)
     click.echo(json.dumps(codec.to_json(report)) if as_json else stack_report.render(report, everything=everything))

@@ -13,7 +13,6 @@ import shlex
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -24,6 +23,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachabl
 from orch_core.contracts.job import CodeVersion, JobFile
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import Inspect, inspect, running, send_command
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.shared import job_option
 from orch_runtime.local import code_versions, known_secrets
 from orch_runtime.local.code_archive import CodeArchive
@@ -85,11 +85,11 @@ def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | No
     failure_code = 1
     try:
         send_command(path, "update", request)
-        outcome = await_outcome(path, request["id"], _say)
+        outcome = await_outcome(path, request["id"])
     except KeyboardInterrupt:
-        _say("cancelling the update")
+        print_notice("cancelling the update")
         send_command(path, "update", {"id": request["id"], "cancel": "yes"})
-        outcome = await_outcome(path, request["id"], _say)
+        outcome = await_outcome(path, request["id"])
         failure_code = INTERRUPTED
     _report(folder.job_of(path), outcome, as_json=as_json)
     if outcome["stage"] != UpdateStage.DONE:
@@ -150,7 +150,7 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
         messages.append(f"the script's arguments are now: {shlex.join(script_args) or 'none'}")
         messages += [REPEATED_COMMAND] if job.spec.auto_resume or job.spec.is_repeated else []
     for message in messages:
-        _say(message)
+        print_notice(message)
     asyncio.run(upload_code(job, path, code.digest))
     return code
 
@@ -180,8 +180,8 @@ def check_syntax(path: Path, job: JobFile, old: str, new: str) -> None:
             ) from error
 
 
-def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> UpdateJson:
-    """Wait until a code update (`orch update`) has succeeded or failed, and call `say` with each progress message.
+def await_outcome(path: Path, update_id: str) -> UpdateJson:
+    """Wait until a code update (`orch update`) has succeeded or failed, and print its progress.
 
     `path` is the job's folder. Returns the outcome in the form of the "update" field of `orch status --json`. Raises
     Unreachable if the job has no leader for too long. Raises OrchError if neither the leader nor the job's files have
@@ -207,10 +207,10 @@ def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> Upd
                 if update["stage"] != stage:
                     stage = update["stage"]
                     printed_at = now
-                    say(_stage_text(update))
+                    print_notice(_stage_text(update))
                 elif now - printed_at >= REMIND_S:
                     printed_at = now
-                    say(f"after {now - began:.0f} s: {_activities(status)}")
+                    print_notice(f"after {now - began:.0f} s: {_activities(status)}")
             if now - leader_seen_at >= LEADERLESS_S:
                 raise Unreachable("the job has no leader; the update continues when it has one: see `orch status`")
             time.sleep(POLL_S)
@@ -252,12 +252,8 @@ def _report(job: str, outcome: UpdateJson, *, as_json: bool) -> None:
     if outcome["stage"] != UpdateStage.DONE:
         if outcome["traceback"]:
             click.echo(outcome["traceback"].rstrip(), err=True)
-        _say(f"job {job} keeps its old code, because the update has failed: {outcome['error']}")
+        print_notice(f"job {job} keeps its old code, because the update has failed: {outcome['error']}")
     elif not as_json:
         click.echo(f"job {job} runs code {outcome['code']['digest'][:12]} from step {outcome['step']} on")
     if as_json:
         click.echo(json.dumps({"version": 1, "job": job, **outcome}, indent=2))
-
-
-def _say(message: str) -> None:
-    click.echo(f"orch: {message}", err=True)

@@ -8,8 +8,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-import click
-
 from orch_core import failpoints
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined
@@ -30,6 +28,7 @@ from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.join.spare_agent import LocalJob, SpareAgent
 from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.agent_runner import log_to, run_agent
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import job_variables, port_options
 from orch_runtime.frontend.options.network_options import check_addresses
 from orch_runtime.frontend.options.run_checks import default_workers, enough_gpus, visible_processes
@@ -93,11 +92,11 @@ def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | 
     variables = launcher_factory.inherited_variables()
     earlier = EarlierAgent.find(wanted.name, partial(_is_submitted_with, wanted.secret))
     if earlier is not None and earlier.saved.status.final:
-        click.echo(f"orch: job {earlier.job.job} has ended", err=True)
+        print_notice(f"job {earlier.job.job} has ended")
         return 0
     wanted = wanted if earlier is None else replace(wanted, addresses=earlier.addresses(wanted.addresses))
     wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
-    click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
+    print_notice(f"asking {', '.join(wanted.addresses)} for the job")
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into one that is closed
         spec = runner.run(_job(wanted)) if (known := earlier or shared) is None else known.job.spec
@@ -138,7 +137,7 @@ def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | 
                 registering = _register(wanted, agent, shared, revive, earlier)
                 cluster_state = runner.run(registering if earlier is None else earlier.during(registering))
             except JobIsOver as over:
-                click.echo(f"orch: {over}", err=True)
+                print_notice(str(over))
                 return 0
         if cluster_state.status.final and spec.cluster is None:
             _print(
@@ -189,7 +188,7 @@ async def _fetch_files(job: JobFile, path: Path, *, has_script: bool) -> None:
     if job.spec.cluster is not None and job.spec.cluster.code and not has_script:
         sources = [replica.address for replica in job.coordinators]
         installed = await sent_folder.install(job.spec, path, sources, job.token, job.tls_token)
-        click.echo(f"orch: {installed.message}", err=True)
+        print_notice(installed.message)
         installed.enter()
 
 
@@ -252,7 +251,7 @@ async def _first(
 ) -> ClusterState:
     first = asyncio.ensure_future(anext(states))
     is_launched = launcher_factory.SUBMITTED_FROM in os.environ
-    reports = outage_confirmations(lambda text: click.echo(f"orch: {text}", err=True), lambda: is_launched)
+    reports = outage_confirmations(print_notice, lambda: is_launched)
     try:
         async with asyncio.timeout(patience_s), reports:
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:

@@ -15,8 +15,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
-import click
-
 from orch_core.contracts.address import host_of, joined, split
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.dashboard_messages import DashboardPlacement
@@ -41,6 +39,7 @@ from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.frontend import code_pinning
 from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import port_options
 from orch_runtime.frontend.options.network_options import check_addresses
 from orch_runtime.frontend.options.run_checks import visible_processes
@@ -189,10 +188,10 @@ class PeerHost:
             if time.monotonic() >= until:
                 break
             if not attempt:
-                click.echo(f"orch: {what}: waiting up to {patience_s:g} s", err=True)
+                print_notice(f"{what}: waiting up to {patience_s:g} s")
             await asyncio.sleep(LOOK_S)
         then = "If that job still runs there, end this command, or two jobs may write the same files"
-        click.echo(f"orch: WARNING: {what}, so it takes that job for ended. {then}", err=True)
+        print_notice(f"WARNING: {what}, so it takes that job for ended. {then}")
 
     def _resume(self, stack: contextlib.ExitStack) -> _Resumed | None:
         """Prepare to rejoin a running job with the Raft log and ports that an earlier command on this host used.
@@ -252,7 +251,7 @@ class PeerHost:
         if claim is not None:
             stack.enter_context(claim.lock)
             return claim, await self._search_before_founding(traces, patience_s)
-        click.echo(f"orch: asking {self.endpoint} for the job", err=True)
+        print_notice(f"asking {self.endpoint} for the job")
         if (found := await self._search(traces, patience_s, asks_endpoint=True)) is None:
             raise ConfigurationError(
                 f"no job was found at {self.endpoint} within {patience_s:g} s: check that the command runs on "
@@ -282,7 +281,7 @@ class PeerHost:
             if time.monotonic() >= until:
                 raise ConfigurationError(f"{what}: {then}")
             if not attempt and not is_led:
-                click.echo(f"orch: {what}, so this host waits up to {patience_s:g} s: {then}", err=True)
+                print_notice(f"{what}, so this host waits up to {patience_s:g} s: {then}")
         return found
 
     async def _await_name(self, traces: Traces, patience_s: float) -> ClusterState | None:
@@ -301,7 +300,7 @@ class PeerHost:
                     "address"
                 )
             if not attempt:
-                click.echo(f"orch: the host {name!r} is not known yet: waiting up to {patience_s:g} s", err=True)
+                print_notice(f"the host {name!r} is not known yet: waiting up to {patience_s:g} s")
             if not self.is_first and (found := await self._search(traces, REJOIN_S, asks_endpoint=False)) is not None:
                 return found
             await asyncio.sleep(LOOK_S)
@@ -358,10 +357,9 @@ class PeerHost:
         if not claim.is_forwarded:
             claimed.reserve([self.endpoint])
             return self.endpoint, for_peers
-        click.echo(
-            f"orch: {self.endpoint} is not an address of this host, which listens on all of its own instead. If that "
-            "address does not lead here, give each host its own --node-rank",
-            err=True,
+        print_notice(
+            f"{self.endpoint} is not an address of this host, which listens on all of its own instead. If that "
+            "address does not lead here, give each host its own --node-rank"
         )
         claimed.reserve([endpoint_claim.on_all_addresses(self.endpoint)])
         return joined(address, split(self.endpoint)[1]), for_peers

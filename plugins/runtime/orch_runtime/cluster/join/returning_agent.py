@@ -15,8 +15,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import click
-
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId
@@ -27,6 +25,7 @@ from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.previous_runs import SUMMARY
 from orch_runtime.agent.spawn.environment import environment
 from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.protocol.agent.quorum_recovery import own_coordinator
 
 LOOK_S = 0.5
@@ -91,7 +90,7 @@ class EarlierAgent:
         try:
             claimed.reserve(ports)
         except ConfigurationError as error:  # another machine shares the folder, or another program has the port
-            click.echo(f"orch: coordinator {replica.id} cannot run here again: {error}", err=True)
+            print_notice(f"coordinator {replica.id} cannot run here again: {error}")
             return None
         self._replica = replica
         return ports

@@ -29,6 +29,7 @@ from orch_runtime.cluster import launcher_factory, sent_folder, submit_host_stat
 from orch_runtime.cluster.results.intake import directory_for_files
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.frontend import code_pinning
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import port_options
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.network_options import warn
@@ -56,7 +57,7 @@ def execute(options: RunOptions, on: On) -> int:
     _end_earlier_run(options, root / name)
     continues = f"job {name} continues, with the options that it was started with"
     if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
-        click.echo(f"orch: {continues}", err=True)
+        print_notice(continues)
         return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
     spec, host, warnings = _plan(options, on, root / name)
     port_options.check_room(spec, spec.cluster.per_host if spec.cluster else spec.workers)
@@ -194,7 +195,7 @@ def _preview(options: RunOptions, on: On, path: Path) -> None:
     else:
         click.echo(launcher.preview(count, room))
     for warning in (*options.messages, *warnings):
-        click.echo(f"orch: {warning}", err=True)
+        print_notice(warning)
 
 
 def _agents(spec: JobSpec) -> int:

@@ -11,6 +11,7 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.certificate_authority import ADVICE, check_random, is_random
 from orch_core.network.hosts import leaves_host
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options.flag_declaration import Flag, Group, Resume, Secrecy
 
 TOKEN = "ORCH_TOKEN"
@@ -55,7 +56,7 @@ def token(file: Path | None, *, make: bool) -> str:
             descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with os.fdopen(descriptor, "w") as stream:
                 stream.write(secrets.token_hex(16) + "\n")
-            click.echo(f"orch: a new token is in {file}: copy the file to the other hosts", err=True)
+            print_notice(f"a new token is in {file}: copy the file to the other hosts")
         secret = file.read_text().strip()
     except OSError as error:
         raise ConfigurationError(f"the token in {file} cannot be read: {error.strerror or error}") from error
@@ -74,11 +75,11 @@ def check_addresses(addresses: Sequence[str], secret: str, *, insecure: bool) ->
     if encrypted:
         check_random(secret)
     elif not is_random(secret):
-        click.echo(f"orch: the token can be guessed, and whoever has it can run code as you: {ADVICE}", err=True)
+        print_notice(f"the token can be guessed, and whoever has it can run code as you: {ADVICE}")
     if insecure:
         warn()
 
 
 def warn() -> None:
     """Print a warning that `--insecure` disables the encryption of the workers' links."""
-    click.echo("orch: --insecure: gradients and weights are sent unencrypted", err=True)
+    print_notice("--insecure: gradients and weights are sent unencrypted")

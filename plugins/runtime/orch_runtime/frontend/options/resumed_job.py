@@ -3,14 +3,13 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import click
-
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.extras import install_command
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.flag_lists import ways_to_resume
 from orch_runtime.frontend.options.option_values import OptionValues
@@ -63,7 +62,7 @@ def find(given: OptionValues, script: str, args: tuple[str, ...]) -> Resumed | N
     except OrchError as error:  # only the hosts may be able to read the store; if they cannot, the job fails
         if not given["job"] and given["resume"]:
             raise
-        click.echo(f"orch: WARNING: {error}; {LEFT_TO_HOSTS if given['job'] else BEGINS_UNNAMED}", err=True)
+        print_notice(f"WARNING: {error}; {LEFT_TO_HOSTS if given['job'] else BEGINS_UNNAMED}")
         return None
 
 

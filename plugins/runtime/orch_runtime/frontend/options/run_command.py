@@ -17,6 +17,7 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import ClusterSpec
 from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime import torchrun_hint
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import option_table, required_plugins, resumed_job, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.command_line import Split, split_run, value_of, with_dashes
@@ -120,7 +121,7 @@ class RunCommand(JobCommand):
             return self._execute(options)
         assert options.origins is not None
         for message in options.messages:
-            click.echo(f"orch: {message}", err=True)
+            print_notice(message)
         click.echo(options.origins.table(_derived(options)))
         return 0
 

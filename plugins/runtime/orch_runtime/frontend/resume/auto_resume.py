@@ -8,12 +8,12 @@ look like an empty store. Here they make the command fail, and the next start tr
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import click
 from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.checkpoints import manifests
+from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.resume import find_checkpoints, missing_marks
 from orch_runtime.frontend.resume.find_checkpoints import Resumed, StoredRuns
 
@@ -101,4 +101,4 @@ def _check_resume_location(resumed: Resumed, location: str | None) -> Resumed:
 
 def _report_retry(state: RetryCallState) -> None:
     if state.attempt_number == 1 and state.outcome is not None:
-        click.echo(f"orch: {state.outcome.exception()}; waiting for it for {BACK_S / 60:.0f} minutes", err=True)
+        print_notice(f"{state.outcome.exception()}; waiting for it for {BACK_S / 60:.0f} minutes")
