@@ -23,6 +23,7 @@ from orch_runtime.status_types import CoordinatorRow, StatusJson
 INSPECT_S = scaled(1.0)
 COMMAND_S = scaled(5.0)
 WHO = "cli"
+REFUSED = "the coordinators refuse the token: use the job.json of the job that runs there"
 
 
 class Inspector:
@@ -74,9 +75,12 @@ class Inspector:
         return self.inspect()
 
     def _inspect(self, timeout_s: float) -> StatusJson:
-        answers, refusal = self._ask(self._addresses, timeout_s)
+        answers, is_refused = self._ask(self._addresses, timeout_s)
+        if not answers and is_refused:
+            raise ConfigurationError(REFUSED)
         if not answers:
-            raise _no_answer_error(self._addresses, refusal)
+            where = ", ".join(self._addresses)
+            raise Unreachable(f"no coordinator answers at {where}: the job is over, or its host cannot be reached")
         moved = [row["address"] for row in merge(answers).get("coordinators", ()) if row.get("host")]
         if moved:
             answers += self._ask([address for address in moved if address not in self._addresses], timeout_s)[0]
@@ -85,14 +89,13 @@ class Inspector:
                 self._hang_up(address)
         return merge(answers)
 
-    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], str]:
+    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], bool]:
         """Ask the coordinators at `addresses` for the job's status concurrently, and return two values.
 
-        The first is the list of answers. The second is an error message if a coordinator has rejected the call for a
-        lasting reason, such as a wrong token, and "" otherwise.
+        The first is the list of answers. The second says whether a coordinator has refused the token.
         """
         answers = []
-        refusal = ""
+        is_refused = False
         silent = _measure([address for address in addresses if address not in self._connections], timeout_s)
         calls = {
             address: self._stub(address).Inspect.future(
@@ -107,11 +110,11 @@ class Inspector:
             try:
                 answers.append(_status(call.result().status))
             except grpc.RpcError as error:
-                refusal = refusal or _refusal(address, error)
+                is_refused |= _is_refusal(address, error)
                 self._hang_up(address)  # a new connection does not inherit the back-off of this one
             except MalformedMessage:
                 continue
-        return answers, refusal
+        return answers, is_refused
 
     def _stub(self, address: str) -> Any:
         if address not in self._connections:
@@ -190,7 +193,7 @@ def _ask_leader(
     """Try each coordinator once, following redirects, until the leader executes or refuses the request."""
     todo = list(addresses)
     asked = set[str]()
-    refusal = ""
+    is_refused = False
     with ExitStack() as stack:
         while todo:
             address = todo.pop(0)
@@ -206,7 +209,7 @@ def _ask_leader(
                     timeout=max(0.2, timeout_s / len(addresses)) + _slack_s(address),
                 )
             except grpc.RpcError as error:
-                refusal = refusal or _refusal(address, error)
+                is_refused |= _is_refusal(address, error)
                 continue
             if reply.error:
                 raise ConfigurationError(reply.error)
@@ -214,7 +217,9 @@ def _ask_leader(
                 return int(reply.revision)
             if reply.leader:
                 todo.insert(0, reply.leader)
-    raise _no_answer_error(addresses, refusal, leads=True)
+    if is_refused:
+        raise ConfigurationError(REFUSED)
+    raise Unreachable(f"no leader could be found at {', '.join(addresses)}: look at `orch status`, and try again")
 
 
 def _measure(addresses: Sequence[str], timeout_s: float) -> set[str]:
@@ -246,34 +251,10 @@ def _status(data: bytes) -> StatusJson:
     return cast(StatusJson, status)
 
 
-def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
-    code = getattr(error, "code", None)  # gRPC's errors are also Call objects, although their types do not declare it
-    return code() if callable(code) else None
+def _is_refusal(address: str, error: grpc.RpcError) -> bool:
+    """Return whether a gRPC `error` means that a coordinator rejects this client, so that no retry can help.
 
-
-def _refusal(address: str, error: grpc.RpcError) -> str:
-    """Return a message if a gRPC `error` means that a coordinator rejects this client, or "" if a retry may help.
-
-    A rejection by another job's coordinator on a remote host also gives "". This job's coordinator may simply have
+    A rejection by another job's coordinator on a remote host does not count. This job's coordinator may simply have
     moved to another host, and the other job may have reused its address.
     """
-    if _code(error) is grpc.StatusCode.UNAUTHENTICATED or (is_wrong_token_error(error) and not leaves_host(address)):
-        return "the coordinators refuse the token: use the job.json of the job that runs there"
-    return ""
-
-
-def _no_answer_error(
-    addresses: Sequence[str], refusal: str, *, leads: bool = False
-) -> ConfigurationError | Unreachable:
-    """Return the exception for a request that none of the coordinators at `addresses` has fulfilled.
-
-    If a coordinator has rejected the request, `refusal` is its reason, and the result is a ConfigurationError.
-    Otherwise the result is Unreachable. Its message says that no leader was found if `leads` is true, and that no
-    coordinator answered if it is false.
-    """
-    if refusal:
-        return ConfigurationError(refusal)
-    where = ", ".join(addresses)
-    if leads:
-        return Unreachable(f"no leader could be found at {where}: look at `orch status`, and try again")
-    return Unreachable(f"no coordinator answers at {where}: the job is over, or its host cannot be reached")
+    return error.code() is grpc.StatusCode.UNAUTHENTICATED or (is_wrong_token_error(error) and not leaves_host(address))

@@ -26,12 +26,11 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
-from types import TracebackType
 from typing import Any, Self
 
 import grpc
 import grpc.aio
-from tenacity import AsyncRetrying, retry_if_exception_type, stop_never, wait_exponential, wait_random
+from tenacity import AsyncRetrying, retry_if_exception_type, wait_exponential, wait_random
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError
 from orch_core.network import links, round_trips
@@ -71,8 +70,6 @@ def redial() -> AsyncRetrying:
     return AsyncRetrying(
         retry=retry_if_exception_type(NoLeader),
         wait=wait_exponential(multiplier=FIRST_WAIT_S, max=LONGEST_WAIT_S) + wait_random(0, FIRST_WAIT_S),
-        stop=stop_never,
-        reraise=True,
     )
 
 
@@ -162,9 +159,7 @@ class LeaderStream:
         self._task.add_done_callback(lambda _: self._update_arrived.set())
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         task = self._task
         if task is None:
             return
@@ -198,39 +193,27 @@ class LeaderStream:
     # ------------------------------------------------------------------------------------------------ the task
 
     async def _run(self) -> None:
-        order = self._order
         while True:  # each iteration finds a leader and reads from it until it is lost
             async for attempt in redial():
                 with attempt:
-                    connection = await self._find(order)
+                    connection = await self._search()
                     try:
                         successor = await self._follow(connection)
                     finally:
                         self.leader = None
                         await connection.close.aclose()
-                        _move(order, connection.address, to_front=False)  # the others first
-                    _move(order, successor, to_front=True)
+                        _move(self._order, connection.address, to_front=False)  # the others first
+                    _move(self._order, successor, to_front=True)
 
-    async def _find(self, order: deque[str]) -> _Connection:
-        """Ask the coordinators at the addresses `order` for the leader, and return an open gRPC stream to it.
-
-        Raises NoLeader if none is found. Before that, the addresses are refreshed for the next attempt, because the
-        coordinators may have moved.
-        """
-        try:
-            return await self._search(tuple(order))
-        except NoLeader:
-            if self._look is not None:
-                await self._look_up(self._look)
-            raise
-
-    async def _look_up(self, look: Callable[[], Sequence[str]]) -> None:
-        """Refresh the coordinators' addresses from the callback `look`, which returns the current ones.
+    async def _look_up(self) -> None:
+        """Refresh the coordinators' addresses from the callback `_look`, if there is one.
 
         The callback may read from a file system that hangs. So it runs in a thread, and is awaited for at most
         `ANSWER_S` seconds. No second thread is started while the first is still blocked.
         """
-        reading = self._reading or asyncio.ensure_future(asyncio.to_thread(look))
+        if self._look is None:
+            return
+        reading = self._reading or asyncio.ensure_future(asyncio.to_thread(self._look))
         done, _ = await asyncio.wait([reading], timeout=ANSWER_S)
         self._reading = None if done else reading
         if not done:
@@ -250,12 +233,12 @@ class LeaderStream:
             self._order.clear()
             self._order.extend(addresses)
 
-    async def _search(self, order: Sequence[str]) -> _Connection:
-        """Find the leader by asking the coordinators in `order`, and return a stream to it. Raises NoLeader.
+    async def _search(self) -> _Connection:
+        """Find the leader by asking the coordinators in turn, and return a stream to it. Raises NoLeader.
 
         If a coordinator is slow to answer, the next one is asked in parallel.
         """
-        todo = deque(order)
+        todo = deque(self._order)
         asked = set[str]()
         tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
         loop = asyncio.get_running_loop()
@@ -281,12 +264,13 @@ class LeaderStream:
                     return connections[0]
                 todo.extendleft(answer.leader for answer in answers if isinstance(answer, Redirect) and answer.leader)
                 if not (done or todo):  # an election may be over by now
-                    if self._look is not None and loop.time() > began + ANSWER_S:
-                        await self._look_up(self._look)
+                    if loop.time() > began + ANSWER_S:
+                        await self._look_up()
                     asked = {*tasks.values()}
                     todo.extend(self._order)
         finally:
             await _cancel({*tasks})
+        await self._look_up()  # for the next attempt, because the coordinators may have moved
         raise NoLeader("no coordinator leads")
 
     async def _ask(self, address: str) -> _Connection | Redirect:

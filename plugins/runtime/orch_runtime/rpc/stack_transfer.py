@@ -24,17 +24,16 @@ async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], boo
     example, the coordinator lost its leadership.
     """
     answers = []
-    has_led = True
     try:
         async with aio_channel(leader, job.token) as channel:
             call = control_pb2_grpc.CoordinatorStub(channel).CollectStacks(
                 pb.StacksRequest(version=wire.VERSION), metadata=wire.metadata(job.token, "cli"), timeout=3 * HOSTS_S
             )
             async for answer in call:
-                answers.append(answer.stacks)
+                answers.append(codec.decode(HostStacks, answer.stacks))
     except grpc.aio.AioRpcError:
-        has_led = False
-    return [codec.decode(HostStacks, answer) for answer in answers], has_led
+        return answers, False
+    return answers, True
 
 
 async def send_stacks(leader: str, job: JobFile, request: str, stacks: bytes) -> None:
