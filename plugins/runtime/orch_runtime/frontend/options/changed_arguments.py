@@ -16,29 +16,25 @@ from orch_runtime.frontend.resume.find_checkpoints import Resumed, last_argument
 _FLAG = re.compile(r"--?[A-Za-z]")
 
 
-def since_checkpoint(resumed: Resumed, asked: JobSpec) -> str:
+def since(earlier: Resumed | JobSpec, asked: JobSpec) -> str:
     """Return a message if a resumed job's script arguments differ from those of its earlier run, or else "".
 
     Changed settings of a launch command, such as `accelerate launch`, are reported too. `asked` has the job's new
-    settings, and `resumed` describes the checkpoint from which it continues.
+    settings. `earlier` describes the checkpoint from which it continues, or has a remote job's (`--on`) old settings.
     """
-    if (found := run_of(resumed, folder.home())) is not None:
-        before = last_arguments(folder.home() / resumed.job, found[1])
-        return _joined(describe_arguments(before, asked.args), differences(found[1].spec.wrapper, asked.wrapper))
-    if resumed.args in ("", manifests.digest(asked.args)):
+    if isinstance(earlier, JobSpec):
+        path = folder.home() / earlier.name
+        run = folder.read_description(path)
+    elif (found := run_of(earlier, folder.home())) is not None:
+        path = folder.home() / earlier.job
+        _, run = found
+    elif earlier.args in ("", manifests.digest(asked.args)):
         return ""
-    now = _shown(asked.args)
-    return f"the script's arguments differ from the checkpoint's, which only the job's folder has; now: {now}"
-
-
-def since_submission(earlier: JobSpec, asked: JobSpec) -> str:
-    """Return a message if a remote job (`--on`) is resumed with different arguments or launch settings, or else "".
-
-    `earlier` has the old settings, and `asked` the new ones.
-    """
-    path = folder.home() / earlier.name
-    before = last_arguments(path, folder.read_description(path))
-    return _joined(describe_arguments(before, asked.args), differences(earlier.wrapper, asked.wrapper))
+    else:
+        now = _shown(asked.args)
+        return f"the script's arguments differ from the checkpoint's, which only the job's folder has; now: {now}"
+    changes = describe_arguments(last_arguments(path, run), asked.args), differences(run.spec.wrapper, asked.wrapper)
+    return "; ".join(filter(None, changes))
 
 
 def describe_arguments(before: Sequence[str], now: Sequence[str]) -> str:
@@ -72,7 +68,3 @@ def _shown(args: Sequence[str]) -> str:
     groups = _grouped(hide_secrets(args))  # orch's own options become the script's if they are typed after its name
     hidden = ([re.split("[=:]", group[0])[0], HIDDEN] if SECRET.search("=".join(group)) else group for group in groups)
     return shlex.join(chain(*hidden)) or "none"
-
-
-def _joined(*sentences: str) -> str:
-    return "; ".join(filter(None, sentences))

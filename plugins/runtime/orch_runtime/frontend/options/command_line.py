@@ -30,12 +30,10 @@ def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
     at = 0
     while at < len(argv):
         word = argv[at]
-        if word == "-m" or (word.startswith("-m") and not word.startswith("--")):
-            rest = argv[at + 1 :] if word == "-m" else [word[2:], *argv[at + 1 :]]
-            return Split(tuple(argv[:at]), rest[0] if rest else None, True, tuple(rest[1:]))
-        if word == "--":
-            rest = argv[at + 1 :]
-            return Split(tuple(argv[:at]), rest[0] if rest else None, False, tuple(rest[1:]))
+        if word in ("-m", "--"):
+            return Split(tuple(argv[:at]), next(iter(argv[at + 1 :]), None), word == "-m", tuple(argv[at + 2 :]))
+        if word.startswith("-m"):
+            return Split(tuple(argv[:at]), word[2:], True, tuple(argv[at + 1 :]))
         if not word.startswith("-") or word == "-":
             return Split(tuple(argv[:at]), word, False, tuple(argv[at + 1 :]))
         at += 2 if with_dashes(word) in takes_value else 1

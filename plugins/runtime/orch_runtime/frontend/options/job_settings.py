@@ -15,7 +15,7 @@ from orch_runtime.frontend.options.job_variables import with_variables
 from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.observer_options import read_observers
 from orch_runtime.frontend.options.option_values import OptionValues
-from orch_runtime.frontend.options.resumed_job import checkpoint_location, earlier_submission, is_on_other_hosts
+from orch_runtime.frontend.options.resumed_job import checkpoint_location, is_on_other_hosts, submitted
 from orch_runtime.frontend.options.run_flags import COORDINATORS, FLAGS
 from orch_runtime.frontend.options.run_options import RunOptions
 
@@ -31,15 +31,12 @@ def build(values: OptionValues, split: Split, resumed: Resumed | None) -> RunOpt
     counted = wrapped_commands.with_processes(values.by_key, split.wrapper, is_resumed=resumed is not None)
     given = slurm_options.with_workers(counted)
     required_plugins.require(given)
-    script = split.script or ""
     installed = plugins.installed()
     location = checkpoint_location(given.get("checkpoint"))
     on = read_on(given, values.is_default)
     is_auto = given.get("auto_resume", False)
-    resumes_remotely = is_on_other_hosts(values)
     slurm_options.check_requeue(given, on, resumes=is_auto or given.get("resume", False))
-    submitted = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_remotely else None
-    earlier = resumed or submitted
+    earlier = resumed or submitted(values, split)
     if earlier is not None and values.is_default("procs_per_worker"):
         given = {**given, "procs_per_worker": earlier.procs_per_worker}
     if earlier is not None:
@@ -48,9 +45,8 @@ def build(values: OptionValues, split: Split, resumed: Resumed | None) -> RunOpt
         given = {**given, "threads": split.wrapper.threads}
     fields = {flag.field: given[flag.field] for flag in FLAGS.values() if flag.field}
     fields |= _workers(given) | _checkpoints(values, location)
-    asked = replace(DEFAULTS, **fields, script=script, module=split.module, args=split.args, is_repeated=is_auto)
-    if split.wrapper is not None:
-        asked = replace(asked, wrapper=split.wrapper)
+    fields |= {"script": split.script or "", "module": split.module, "args": split.args, "wrapper": split.wrapper}
+    asked = replace(DEFAULTS, **fields, is_repeated=is_auto)
     if earlier is not None and values.is_default("seed"):
         asked = replace(asked, seed=earlier.seed)
     if resumed is not None:
@@ -62,8 +58,8 @@ def build(values: OptionValues, split: Split, resumed: Resumed | None) -> RunOpt
     asked = _with_batches(asked, given, earlier if keeps_batches else resumed)
     checks.fits_sharding(asked)
     checks.fits_recutting(asked)
-    if resumes_remotely:
-        asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
+    if is_on_other_hosts(values):
+        asked = replace(asked, resume=(NEWEST,), auto_resume=is_auto)
     options = RunOptions(
         with_variables(asked, given),
         split.own,
@@ -71,7 +67,7 @@ def build(values: OptionValues, split: Split, resumed: Resumed | None) -> RunOpt
         given["job"],
         given.get("summary"),
         resumed=resumed,
-        auto_resume=given.get("auto_resume", False),
+        auto_resume=is_auto,
         on=on,
         observers=read_observers(given),
         detach=given.get("detach", False),

@@ -68,9 +68,9 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
         split = replace(split, args=typed_secrets.conceal(split.args))  # as the job to resume has recorded them
         selectors, resumed = _search(file, values, split)
     selected = values.updated(selectors)
-    earlier = _submission(selected, split)
-    recorded = _recorded(resumed or earlier)
-    keeps_threads = (resumed or earlier) is not None and "--threads" not in switched_off
+    earlier = resumed or resumed_job.submitted(selected, split)
+    recorded = _recorded(earlier)
+    keeps_threads = earlier is not None and "--threads" not in switched_off
     if "--threads" in typed:
         count = None
     elif keeps_threads:
@@ -81,14 +81,14 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
     variables = without(variables, threads)
     kept = KeptOptions(selectors | given | threads, switched_off)
     if resumed is not None or resumed_job.is_on_other_hosts(selected):
-        _take_over(kept, selected, split, resumed or earlier, recorded)
+        _take_over(kept, selected, split, earlier, recorded)
         kept.messages += [f"options from the environment: {shown(variables)}"] * bool(variables)
     chosen = file.choose(selectors, kept, is_resumed=resumed is not None or kept.recorded is not None)
 
     merged = combined(chosen, kept.options, variables, threads, typed)
     implied_threads = threads
     if count is None and "--threads" not in (*merged, *switched_off):
-        implied_threads = _remaining_threads(chosen, resumed or earlier, recorded)
+        implied_threads = _remaining_threads(chosen, earlier, recorded)
         merged |= implied_threads
     try:
         values = values.updated(merged)
@@ -98,7 +98,7 @@ def merge(values: OptionValues, split: Split) -> RunOptions:
         if not (sources := file.messages[: bool(chosen)] + kept.messages[: bool(kept.options)]):
             raise
         refuse("; ".join([str(error), *sources]))
-    changed = _argument_change_message(options.asked, resumed or earlier)
+    changed = "" if earlier is None else changed_arguments.since(earlier, options.asked)
     offered = {"command line": typed | threads, ENVIRONMENT: environment, RESUMED: kept.options}
     offered |= {table.origin: table.options for table in reversed(tables)}
     for table in tables if not keeps_threads else ():
@@ -135,13 +135,6 @@ def _search(file: FileOptions, values: OptionValues, split: Split) -> tuple[Opti
         if resumed is not None or resumed_job.is_on_other_hosts(selected):
             break
     return selectors, resumed
-
-
-def _submission(values: OptionValues, split: Split) -> JobSpec | None:
-    """Return the settings of the earlier remote job (`--on`) that this command resumes, or None if there is none."""
-    if not resumed_job.is_on_other_hosts(values):
-        return None
-    return resumed_job.earlier_submission(values["job"], split.script or "", split.args, is_auto=values["auto_resume"])
 
 
 def _recorded(earlier: Resumed | JobSpec | None) -> RecordedOptions | None:
@@ -189,12 +182,6 @@ def _take_over(
         kept.take_over(recorded, earlier.name, program, earlier.procs_per_worker)
     elif values["resume"]:
         kept.messages.append(UNKNOWN)
-
-
-def _argument_change_message(asked: JobSpec, earlier: Resumed | JobSpec | None) -> str:
-    if isinstance(earlier, Resumed):
-        return changed_arguments.since_checkpoint(earlier, asked)
-    return "" if earlier is None else changed_arguments.since_submission(earlier, asked)
 
 
 def _shard_change_messages(options: RunOptions) -> list[str]:

@@ -11,6 +11,7 @@ from orch_core.extras import install_command
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
 from orch_runtime.frontend.notices import print_notice
 from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.command_line import Split
 from orch_runtime.frontend.options.flag_lists import ways_to_resume
 from orch_runtime.frontend.options.option_values import OptionValues
 from orch_runtime.frontend.options.run_flags import FLAGS
@@ -84,6 +85,13 @@ def _search(given: OptionValues, way: str, script: str, args: tuple[str, ...]) -
     return find_checkpoints.find_in(where, job, script, given["resume_from"])
 
 
+def submitted(given: OptionValues, split: Split) -> JobSpec | None:
+    """Return the settings of the earlier remote job (`--on`) that this command resumes, or None if there is none."""
+    if not is_on_other_hosts(given):
+        return None
+    return earlier_submission(given["job"], split.script or "", split.args, is_auto=given["auto_resume"])
+
+
 def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, is_auto: bool) -> JobSpec | None:
     """Return the saved settings of the job to resume on remote hosts (`--on`), or None if there is no such job.
 
@@ -106,9 +114,7 @@ def checkpoint_location(given: str | None) -> str:
     Without the option, checkpoints go to the job folder if the local checkpoint plugin is installed.
     """
     if given is None:
-        available = plugins.installed().available()
-        known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)
-        return CHECKPOINTS if known else ""
+        return CHECKPOINTS if plugins.installed().has("checkpoint", plugins.LOCAL) else ""
     if is_package_cache(location := "" if given == "off" else location_of(given)):
         checks.refuse(f"Ray will delete {location}: give --checkpoint a shared folder or a bucket, or leave it out")
     return location
