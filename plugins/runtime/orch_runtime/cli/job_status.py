@@ -127,7 +127,11 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
         return {**_offline_status(path, described, "running"), "message": message}
     ended = job_outcome.read(path)
     status = _offline_status(path, described, str((summary or {}).get("status", "failed")))
-    newest = _reported_checkpoint(ended) if scheme_of(described.spec.checkpoint) else _local_checkpoint(path)
+    if not scheme_of(described.spec.checkpoint):
+        newest = _local_checkpoint(path)
+    else:  # finding the checkpoint's age would need a request to the store, which could block on the network
+        saved = ended.checkpoint
+        newest = None if saved is None else {"name": saved.name, "step": saved.step, "age_s": None}
     status.update({"checkpoint": newest, "end": ended.json(), "step": ended.step or 0})
     return {**status, "message": ended.why} if summary is None else _with_summary(status, summary)
 
@@ -191,16 +195,6 @@ def _last_reported_checkpoint(history: History) -> NewestCheckpoint | None:
         name = event.checkpoint or ""
         return {"name": name, "step": manifests.step_of(name), "age_s": max(0.0, time.time() - event.at)}
     return None
-
-
-def _reported_checkpoint(ended: job_outcome.End) -> NewestCheckpoint | None:
-    """Return the name and step of the newest checkpoint that an ended job reported, or None if it reported none.
-
-    The checkpoint's age is left as None. Finding it would need a request to the checkpoint store, which could block on
-    the network.
-    """
-    saved = ended.checkpoint
-    return None if saved is None else {"name": saved.name, "step": saved.step, "age_s": None}
 
 
 def _local_checkpoint(path: Path) -> NewestCheckpoint | None:

@@ -101,14 +101,14 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
     """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
     store = _store(job, location)
-    chosen, trust = _choose(store, name)
-    manifest = manifests.read(store, chosen)
+    chosen = choose(store, name, print_notice)
+    manifest = manifests.read(store, chosen.name)
     stored = tensors.contents(tensors.parts(store, manifest))
     if as_json:
         contents = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in stored.values()}
-        click.echo(json.dumps({"name": chosen, **manifest, "trust": trust, "contents": contents}, indent=2))
+        click.echo(json.dumps({"name": chosen.name, **manifest, "trust": chosen.trust, "contents": contents}, indent=2))
         return
-    for label, text in (*_described(manifest, stored), ("trust", trust)):
+    for label, text in (*_described(manifest, stored), ("trust", chosen.trust)):
         click.echo(f"{label:<12} {text}".rstrip())
 
 
@@ -118,19 +118,19 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 def verify(name: str | None, job: str | None, location: str | None) -> int:
     """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged or in doubt."""
     store = _store(job, location)
-    chosen, trust = _choose(store, name)
+    chosen = choose(store, name, print_notice)
     try:
-        manifest = manifests.read(store, chosen)
-        with read_progress(chosen, manifests.total_bytes(manifest)) as progress:
+        manifest = manifests.read(store, chosen.name)
+        with read_progress(chosen.name, manifests.total_bytes(manifest)) as progress:
             tensors.check(store, manifest, progress)
     except MalformedMessage as error:
-        click.echo(f"{chosen}: {error}")
+        click.echo(f"{chosen.name}: {error}")
         return 1
-    if trust is Trust.IN_DOUBT:
-        click.echo(f"{chosen} has the right checksums, but is in doubt: {doubts.WHY}")
+    if chosen.trust is Trust.IN_DOUBT:
+        click.echo(f"{chosen.name} has the right checksums, but is in doubt: {doubts.WHY}")
         return 1
-    _report_trust(trust)
-    click.echo(f"{chosen} is good")
+    _report_trust(chosen.trust)
+    click.echo(f"{chosen.name} is good")
     return 0
 
 
@@ -280,11 +280,6 @@ def rm(name: str, job: str | None, location: str | None) -> None:
 def now(job: str | None) -> None:
     """Ask a running job to write a checkpoint after its current step."""
     click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
-
-
-def _choose(store: CheckpointStore, wanted: str | None) -> tuple[str, Trust]:
-    entry = choose(store, wanted, print_notice)
-    return entry.name, entry.trust
 
 
 def _report_trust(trust: Trust) -> None:

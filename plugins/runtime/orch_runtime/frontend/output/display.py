@@ -80,7 +80,7 @@ class Display:
     ) -> None:
         self._plain_s = PLAIN_S
         self._slowdown = COLLECTED_SLOWDOWN if is_collected else 1.0
-        self._folder = folder
+        self._logs = folder / "logs"
         self._out = _Stream(sys.stdout if out is None else out)
         self._own = _Stream(sys.stderr if own is None else own)
         self._work = threading.Condition()
@@ -202,7 +202,7 @@ class Display:
     def _write(self, output: Sequence[tuple[str, str]], left_out: Mapping[str, int], messages: Sequence[str]) -> None:
         lines = [f"orch: {text}\n" for text in messages]
         lines += [
-            f"orch: {n} lines of {worker} were left out here; the whole output is in {self._log(worker)}\n"
+            f"orch: {n} lines of {worker} were left out here; the whole output is in {self._logs / worker}.out\n"
             for worker, n in left_out.items()
         ]
         if not (lines or output):
@@ -212,9 +212,6 @@ class Display:
         for worker, text in output:
             prefix = f"{short_id(worker)} | "
             self._out.write(prefix + text[:-1].replace("\n", f"\n{prefix}") + text[-1:])
-
-    def _log(self, worker: str) -> Path:
-        return self._folder / "logs" / f"{worker}.out"
 
     def _draw(self, snapshot: JobSnapshot) -> None:
         now = time.monotonic()
@@ -427,8 +424,8 @@ def _joined(parts: Iterable[Part]) -> str:
     return "  ".join(text for _, text in parts)
 
 
-def means_text(means: Mapping[str, float | None]) -> list[str]:
-    return [f"{clean(name)} {_number(value)}" for name, value in list(means.items())[:MEANS_SHOWN]]
+def means_text(means: Mapping[str, float | None], limit: int | None = MEANS_SHOWN) -> list[str]:
+    return [f"{clean(name)} {_number(value)}" for name, value in list(means.items())[:limit]]
 
 
 def summary_text(summary: Summary, folder: Path, width: int) -> str:
@@ -454,9 +451,9 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         limit = "" if until is None else f" up to step {until}, after which no leader counted them"
         rows.append(("samples", f"{summary.samples} in {counted(summary.epochs, 'epoch')}{limit}"))
     if summary.final:
-        rows.append(("last step", ", ".join(f"{clean(k)} {_number(v)}" for k, v in summary.final.items())))
+        rows.append(("last step", ", ".join(means_text(summary.final, None))))
     if summary.evaluated:
-        metrics = ", ".join(f"{clean(k)} {_number(v)}" for k, v in summary.evaluated.items())
+        metrics = ", ".join(means_text(summary.evaluated, None))
         rows.append(("evaluated", f"{metrics} after step {summary.evaluated_at}"))
     rows.append(("views", _views(summary)))
     rows.append(("recoveries", _recoveries(summary)))
@@ -473,12 +470,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     elif summary.lost_steps and any(view.reason == REPEATS_WORK for view in summary.views):
         rows.append(("repeated", f"{counted(summary.lost_steps, 'step')}, because {REPEATS_WORK}"))
     elif summary.lost_steps:
-        rows.append(
-            (
-                "LOST STEPS",
-                f"{summary.lost_steps} were computed again, because all workers that had the newest state died",
-            )
-        )
+        why = "because all workers that had the newest state died"
+        rows.append(("LOST STEPS", f"{summary.lost_steps} were computed again, {why}"))
     if summary.weights_sha256:
         exact = "" if summary.bit_exact else f" (not bit-exact: {summary.inexact})"
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
@@ -527,7 +520,7 @@ def failure_text(failure: Failure, log: Path) -> str:
     if failure.kind == "guard":  # all workers have found it, and the message names the step and the samples
         return f"orch: {_one_line(failure.message)}\n"
     lines = []
-    traceback = _clean_lines(failure.traceback).strip("\n")
+    traceback = "\n".join(map(clean, failure.traceback.splitlines())).strip("\n")
     if traceback:
         lines += ["", traceback, ""]
     elif failure.kind == "exit" and (tail := _last_lines(log)):
@@ -589,10 +582,6 @@ def short_id(worker: str) -> str:
 
 def _one_line(text: str) -> str:
     return " ".join(clean(text).split())
-
-
-def _clean_lines(text: str) -> str:
-    return "\n".join(clean(line) for line in text.splitlines())
 
 
 def _who(members: Collection[WorkerId]) -> str:

@@ -244,36 +244,36 @@ def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Proble
 
 def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     job = history.job_option
-    cluster = history.runs[-1].spec.cluster
-    is_local = history.runs[-1].spec.is_short_form
-    restarts_all = traits_of(history.runs[-1].spec.mode).restarts_all
+    spec = history.runs[-1].spec
+    cluster = spec.cluster
+    restarts_all = traits_of(spec.mode).restarts_all
     paused = f"; training is paused until there are at least {counted(status.get('min_workers', 1), 'worker')}"
     paused = paused if status["status"] == "waiting" and not restarts_all else ""
     if any(row.get("doing") == AWAITS_MAIN for row in status.get("workers", ())):
         paused = "; training is paused until there is a main worker"
-    incidents = [
-        incident for incident in history.open_incidents if incident.kind is not Kind.PARTITION
-    ]  # a problem of its own
+    # A partition is a problem of its own.
+    incidents = [incident for incident in history.open_incidents if incident.kind is not Kind.PARTITION]
     losses = [incident for incident in incidents if any(token[0] == "slot" for token in incident.awaited)]
     cause = f"{wording.title(losses[-1], names_hosts=history.names_hosts)}, and " if losses else ""
     slots = [token[1] for incident in incidents for token in incident.awaited if token[0] == "slot"]
     kept_out = [row for row in status.get("workers", ()) if row.get("doing", "").startswith(blocked_ports.KEPT_OUT)]
     if kept_out:
         text = f"{kept_out[0]['id']} {kept_out[0]['doing']}{paused}"
-        yield Problem("missing-workers", text, blocked_ports.advice(history.runs[-1].spec))
+        yield Problem("missing-workers", text, blocked_ports.advice(spec))
     if unhosted := status.get("unhosted"):
         is_launched = cluster is not None and cluster.backend
         remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"
         if is_launched:
             remedy += " (if its hosts are up, a firewall may block them: see --ports)"
         if cluster is None:
-            remedy = "start another `orch worker`" + ("" if is_local else " or `orch agent`")
-        if is_launched and history.runs[-1].spec.coordinators_move and not status.get("manager"):
+            remedy = "start another `orch worker`" + ("" if spec.is_short_form else " or `orch agent`")
+        if is_launched and spec.coordinators_move and not status.get("manager"):
             remedy = f"no host can use {cluster} at present; on one that can, type: orch attach {job}"
         if (left := (status.get("wanted") or 0) - unhosted) >= status.get("min_workers", 1) and not restarts_all:
             remedy += f", or do without: orch scale {left} {job}"
         waiting = f"{unhosted} worker{' waits' if unhosted == 1 else 's wait'} for a host"
-        waiting = f"{counted(unhosted, 'worker')} {'is' if unhosted == 1 else 'are'} missing" if is_local else waiting
+        if spec.is_short_form:
+            waiting = f"{counted(unhosted, 'worker')} {'is' if unhosted == 1 else 'are'} missing"
         yield Problem("no-host", f"{cause}{waiting}{paused}", remedy)
     elif (slots or paused) and not kept_out:
         text = f"{cause}the replacement for {slot_ranges(slots) or 'a worker'} has not joined yet{paused}"

@@ -113,8 +113,8 @@ def continued(path: Path) -> list[Path]:
     for run_folder in run_folders(path)[:-1]:
         with suppress(ConfigurationError):  # it is damaged or deleted
             job = folder.read_description(run_folder)
-            runs[_run_id(job)] = run_folder, job.spec
-    runs[last := _run_id(current)] = path, current.spec
+            runs[run_id(job.started_at)] = run_folder, job.spec
+    runs[last := run_id(current.started_at)] = path, current.spec
     first_of = {run: run for run in runs}
     for earlier, run in pairwise(runs):
         spec = runs[run][1]
@@ -138,10 +138,6 @@ def _is_restart(spec: JobSpec, path: Path, earlier: JobSpec) -> bool:
         return (job_outcome.read_summary(path) or {}).get("status") != JobStatus.FINISHED
     except ConfigurationError:
         return False  # it is damaged
-
-
-def _run_id(job: JobFile) -> str:
-    return run_id(job.started_at)
 
 
 def other_folders(path: Path, job: JobFile) -> list[Path]:
@@ -168,7 +164,7 @@ def _unreported_checkpoints(path: Path, job: JobFile, events: Iterable[Event], u
 
     Workers may have written them while the job had no leader to record them.
     """
-    run = _run_id(job)
+    run = run_id(job.started_at)
     known = {event.checkpoint for event in events}
     names = {file.parent.name for file in path.glob(f"{folder.CHECKPOINTS}/{run}*/{manifests.MANIFEST}")}
     return [

@@ -103,7 +103,7 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = (), keeps
         words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
     printable = without_secrets(job, words, are_kept=keeps_secrets)
     is_repeatable = words[0] == job.spec.mode and (job.spec.cluster is None or job.on)  # it is the job's only command
-    return _shell_command(job, ("resume", job.job) if printable != words and is_repeatable else printable)
+    return by_name(job) if printable != words and is_repeatable else _shell_command(job, printable)
 
 
 def short(job: JobFile, name: str) -> str:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from itertools import dropwhile, groupby
 
 from orch_core.contracts.ids import WorkerId, process_name, worker_order
+from orch_runtime.history.wording import listed
 from orch_runtime.local import stack_frames
 from orch_runtime.messages.stacks import Frame, MissingStackReason, ProcessStacks
 
@@ -115,14 +116,10 @@ def _key(stack: Stack) -> tuple[tuple[str, int, str], ...]:
 
 
 def _subject(processes: Sequence[Process], everything: bool) -> str:
-    def listed(names: Sequence[str]) -> str:
-        shown = names if everything else names[:NAMES_SHOWN]
-        return ", ".join(shown) + (f" and {len(names) - len(shown)} more" if len(shown) < len(names) else "")
-
-    hosts = listed([*dict.fromkeys(process.host for process in processes if process.host)])
-    return listed([process_name(process.worker, process.local_rank) for process in processes]) + (
-        f" on {hosts}" if hosts else ""
-    )
+    limit = len(processes) if everything else NAMES_SHOWN
+    names = listed((process_name(process.worker, process.local_rank) for process in processes), limit)
+    hosts = listed((process.host for process in processes if process.host), limit)
+    return f"{names} on {hosts}" if hosts else names
 
 
 def _calls(stack: Stack, everything: bool) -> Iterator[str]:
