@@ -111,9 +111,8 @@ class Watcher:
             scripts = self._queue
             self._queue = []
             starts_agent = self._served < self._start_request
-            now = time.monotonic()
             self._is_idle = False
-            self._active_at = now
+            self._active_at = time.monotonic()
         try:
             state = self._visit(scripts)
         except (OSError, ValueError) as error:
@@ -130,9 +129,8 @@ class Watcher:
         with self._changed:
             self.state = state
             self._served = request
-            now = time.monotonic()
             self._is_idle = True
-            self._active_at = now
+            self._active_at = time.monotonic()
             self._changed.notify_all()
 
     def _visit(self, scripts: Sequence[str]) -> HostState:

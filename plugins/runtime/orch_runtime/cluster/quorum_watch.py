@@ -9,6 +9,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
 from orch_core.contracts.address import host_of
@@ -32,12 +33,13 @@ CLOSE_S = 20.0  # for a request to the backend; a folder that hangs must not kee
 logger = logging.getLogger(__name__)
 
 
+@dataclass(eq=False, repr=False)
 class QuorumWatch:
     """A thread that restarts the agents that host coordinators when the job has no leader.
 
     The callbacks are called on this thread.
 
-    Args:
+    Attributes:
         folder: The agent's job folder. It and the other agents' folders beside it are searched for saved states.
         job: The job's description.
         agent: The agent's id.
@@ -46,21 +48,14 @@ class QuorumWatch:
         report: Receives an event for the user.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        job: JobFile,
-        agent: AgentId,
-        leaderless: Callable[[], ClusterState | None],
-        make_launcher: Callable[[], Launcher],
-        report: Callable[[Event], None],
-    ) -> None:
-        self._folder = folder
-        self._job = job
-        self._agent = agent
-        self._leaderless = leaderless
-        self._make_launcher = make_launcher
-        self._report = report
+    folder: Path
+    job: JobFile
+    agent: AgentId
+    leaderless: Callable[[], ClusterState | None]
+    make_launcher: Callable[[], Launcher]
+    report: Callable[[Event], None]
+
+    def __post_init__(self) -> None:
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="quorum-watch", daemon=True)
 
@@ -81,29 +76,28 @@ class QuorumWatch:
     def _follow_outage(self) -> None:
         """Keep trying to restart missing coordinators for as long as the job has no leader."""
         began = time.monotonic()
-        schedule = RestartSchedule(self._agent, random.random())
+        schedule = RestartSchedule(self.agent, random.random())
         has_advised = False
-        while (state := self._leaderless()) is not None and not self._closing.is_set():
+        while (state := self.leaderless()) is not None and not self._closing.is_set():
             leaderless_s = time.monotonic() - began
             if schedule.is_due(state, leaderless_s):
-                saved = saved_states.newest(self._folder, self._job, saved_states.RECENT)
+                saved = saved_states.newest(self.folder, self.job, saved_states.RECENT)
                 state = state if saved is None or saved.revision <= state.revision else saved
                 self._restart_missing(state, schedule, leaderless_s)
             if leaderless_s >= quorum_recovery.ADVICE_S and not has_advised and not state.is_ending:
                 has_advised = True
-                self._report(Event(time.time(), EventKind.QUORUM_LOST, quorum_recovery.advice(state)))
+                self.report(Event(time.time(), EventKind.QUORUM_LOST, quorum_recovery.advice(state)))
             self._closing.wait(LOOK_S)
 
     def _restart_missing(self, state: ClusterState, schedule: RestartSchedule, leaderless_s: float) -> None:
         """Make one attempt to restart the dead agents whose hosts ran coordinators, so that a quorum can form again."""
-        job = self._job
-        cluster = self._job.spec.cluster
+        cluster = self.job.spec.cluster
         assert cluster is not None
         if (replica := schedule.submitter(state, leaderless_s)) is not None and _is_refused(replica.address):
             name = replica.host
             address = host_of(replica.address)
-            argv = [cluster.python, "-Pm", "orch_core.cli.main", "attach", f"--job={job.job}"]
-            argv += [f"--restart-run={job.started_at!r}"]
+            argv = [cluster.python, "-Pm", "orch_core.cli.main", "attach", f"--job={self.job.job}"]
+            argv += [f"--restart-run={self.job.started_at!r}"]
             schedule.started([SUBMITTER], leaderless_s)
             self._restart(lambda launcher: [name] if launcher.restart_submitter(name, address, argv) else [])
         if names := schedule.names(state, leaderless_s):
@@ -116,7 +110,7 @@ class QuorumWatch:
         that launches agents. Any exception is logged, and the result is then empty.
         """
         try:
-            launcher = self._make_launcher()
+            launcher = self.make_launcher()
             try:
                 started = request(launcher)
             finally:
@@ -128,7 +122,7 @@ class QuorumWatch:
             return ()
         for name in started:
             text = f"the agent of {name} is started again, because the job has no leader and needs its coordinator"
-            self._report(Event(time.time(), EventKind.AGENT_RESTARTED, text, host=name))
+            self.report(Event(time.time(), EventKind.AGENT_RESTARTED, text, host=name))
         return started
 
 

@@ -39,10 +39,8 @@ class Relay:
         """Start relaying, and return the address that clients connect to. Raises OSError."""
         listener = links.listen(HOST)
         address = joined(HOST, listener.getsockname()[1])
-        loop = asyncio.new_event_loop()
-        ended = asyncio.Event()
-        self._loop = loop
-        self._ended = ended
+        self._loop = asyncio.new_event_loop()
+        self._ended = asyncio.Event()
         self._thread = threading.Thread(
             target=self._loop.run_until_complete, args=(self._serve(listener),), name="relay", daemon=True
         )

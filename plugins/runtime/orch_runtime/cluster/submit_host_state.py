@@ -104,13 +104,11 @@ def may_run_unseen(path: Path) -> bool:
     """
     try:
         with _backend(path) as backend:
-            if (
-                backend is None
-                or not backend[1].keeps_hosts()
-                or (state := saved_states.newest(path, backend[0])) is None
-            ):
+            if backend is None:
                 return False
-            return not all(map(launcher_factory.dead_agents(backend[1]), state.hosts_in_use))
+            job, launcher = backend
+            state = saved_states.newest(path, job) if launcher.keeps_hosts() else None
+            return state is not None and not all(map(launcher_factory.dead_agents(launcher), state.hosts_in_use))
     except OrchError:
         return True
 
@@ -157,7 +155,9 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
         launcher = launcher_factory.of_job(path, job, launcher_factory.inherited_variables())
         try:
             launcher.collect()
-            record = _read_outputs(path, job).record
+            outputs = _outputs(path, job)
+            outputs.read_all()
+            record = outputs.record
             if record is not None and record.revision > job.revision:
                 job = saved_states.moved(job, record.coordinators, record.revision)
                 write_atomically(path / DESCRIPTION, codec.encode(job), mode=0o600)
@@ -173,14 +173,6 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
 
 def _outputs(path: Path, job: JobFile) -> RemoteLogs:
     return RemoteLogs(path / folder.OUTPUTS, lambda name: path / folder.LOGS / f"{name}.out", job.started_at)
-
-
-def _read_outputs(path: Path, job: JobFile) -> RemoteLogs:
-    """Add all output that has been fetched from the remote agents to the job's logs, curves and reports."""
-    outputs = _outputs(path, job)
-    while outputs.read():
-        pass
-    return outputs
 
 
 def _end(path: Path, job: JobFile, launcher: Launcher, make_summary: Callable[[], Summary], *, must_stop: bool) -> None:
@@ -201,7 +193,7 @@ def _end(path: Path, job: JobFile, launcher: Launcher, make_summary: Callable[[]
             undelivered = host_release.await_hosts(launcher, _outputs(path, job), receiver, None, wait_s)
     elif must_stop:
         launcher.close()
-        _read_outputs(path, job)  # what the agents printed while they stopped
+        _outputs(path, job).read_all()  # what the agents printed while they stopped
     # Agents of earlier releases do not report which results they hold.
     has_evidence = hosts_vanish(job.spec) or (submission.results and not must_stop)
     summary = final_state.judge(

@@ -88,10 +88,8 @@ class JoinedAgent(ClusterAgent):
         if self._is_launched and state is not None and not summary.left:
             if state.status.final:
                 self.announce(status_lines.message(state, summary))
-            elif not self._was_led and _has_main_completed(
-                self._closing, state, self._workers.processes
-            ):  # nobody commits it
-                self.announce(status_lines.message(state, summary))
+            elif not self._was_led and _has_main_completed(self._closing, state, self._workers.processes):
+                self.announce(status_lines.message(state, summary))  # no leader commits this end
                 ended = replace(state, status=summary.status, revision=state.revision + REVISIONS // 2)
                 with contextlib.suppress(OSError):  # a queued agent must not revive the job
                     saved_states.save(self._folder.path, ended)

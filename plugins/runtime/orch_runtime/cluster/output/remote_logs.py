@@ -93,6 +93,11 @@ class RemoteLogs:
             new.replace(self._folder / POSITIONS)
         return more
 
+    def read_all(self) -> None:
+        """Process all output that has arrived. Raises OSError."""
+        while self.read():
+            pass
+
     def last_line(self, agent: str) -> str:
         """Return the last line that an agent itself printed, without its final period, or "" if there is none."""
         return self._last_lines.get(agent, "")
@@ -109,8 +114,9 @@ class RemoteLogs:
         if len(self._last_lines) > LAST_LINES_KEPT:
             del self._last_lines[oldest := next(iter(self._last_lines))]
             self.leaderless_at.pop(oldest, None)
-        for worker, lines in by_worker.items() if self._log_of is not None else ():
-            assert self._log_of is not None
+        if self._log_of is None:
+            return
+        for worker, lines in by_worker.items():
             path = self._log_of(worker)
             with path.open("w" if path in self._outdated else "a", encoding="utf-8") as log:
                 log.write("".join(f"{line}\n" for line in lines))

@@ -51,14 +51,13 @@ class Holding:
         return _line(self)
 
 
-def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
+def message(state: ClusterState, summary: Summary | None = None) -> str:
     """Format the line that a remote agent prints to tell the host that submitted the job about its status.
 
     The line lists the job's coordinators and hosts, and includes `summary` if one is given. It consists of the word
     "record" and a JSON object. The JSON is ASCII without spaces, so that formatting for a terminal cannot alter it.
     """
-    state = cluster_state
-    hosts = tuple(sorted(cluster_state.hosts_in_use))
+    hosts = tuple(sorted(state.hosts_in_use))
     record = Record(state.started_at, state.revision, state.coordinators, state.coordinators_total, hosts, summary)
     return _line(record)
 
@@ -91,10 +90,8 @@ def newest(known: Record | None, output: bytes, started_at: float) -> Record | N
     """
     records = [] if known is None else [known]
     for text in LINE.findall(output):
-        try:
+        with suppress(MalformedMessage):  # another kind of line, or cut off by the agent's death
             records.append(codec.decode(Record, text))
-        except MalformedMessage:
-            continue  # another kind of line, or cut off by the agent's death
     ours = [record for record in records if record.started_at == started_at]
     return max(ours, key=_rank, default=None)
 

@@ -200,7 +200,7 @@ def _preview(options: RunOptions, on: On, path: Path) -> None:
 
 def _agents(spec: JobSpec) -> int:
     assert spec.cluster is not None
-    return -(-(spec.workers + spec.servers) // spec.cluster.per_host) + spec.cluster.spares
+    return needed_agents(spec.workers + spec.servers, spec.cluster.per_host) + spec.cluster.spares
 
 
 def _survival(spec: JobSpec) -> str:

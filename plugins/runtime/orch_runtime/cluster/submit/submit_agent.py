@@ -168,11 +168,10 @@ class SubmitAgent(ClusterAgent):
     def _outcome(self) -> Outcome | None:
         if not self._has_ended:
             return None
+        outcome: Outcome | None
         if (ended := self._found_end) is not None:
             outcome = Outcome(ended, ended.failure, exit_code(ended.status, ended.failure), is_own=False)
-        elif (own := super()._outcome()) is None:
+        elif (outcome := super()._outcome()) is None:
             return None
-        else:
-            outcome = own
         summary = self._fleet.undelivered.added_to(with_final_checkpoint(outcome.summary, self._outputs))
         return replace(outcome, summary=replace(summary, warnings=(*summary.warnings, *self._fleet.warnings)))
