@@ -20,7 +20,7 @@ from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, work
 from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.device_faults import may_join
-from orch_runtime.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
+from orch_runtime.protocol.leader.failure_detector import Observed, is_regular, is_stale, leaves, steady_since
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets
 
 FLAPS_FORGOTTEN_S = 300.0
@@ -41,23 +41,22 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
         return []
     view = cluster_state.view
     present = view.worker_set if view else frozenset()
-    living = [observed.status(w) for w in present if w not in cluster_state.dead_set]
+    living = [observed.status(worker) for worker in cluster_state.living_members]
     members_train = _is_any_training(living)
     waiting = (Phase.READY,) if members_train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
     # in a job with tables, the members will pause where a worker can begin
-    regular = is_regular(living) or bool(cluster_state.handover.copies)
+    regular = is_regular(filter(None, living)) or bool(cluster_state.handover.copies)
     admissible = []
     for slot in cluster_state.places:
-        if slot.worker in present:
+        if slot.worker in present or (status := observed.status(slot.worker)) is None:
             continue
-        status = observed.status(slot.worker)
-        waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
+        waits = status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
         is_alive = slot.worker not in cluster_state.dead_set and slot.state is not IncarnationState.GONE
-        is_alive = is_alive and status is not None and status.generation == cluster_state.generation
-        can_begin = status is not None and (status.applied is not None or regular or not members_train)
-        if cluster_state.checkpoints and not living and status is not None:
+        is_alive = is_alive and status.generation == cluster_state.generation
+        can_begin = status.applied is not None or regular or not members_train
+        if cluster_state.checkpoints and not living:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
-        if status is not None and waits and is_alive and can_begin and may_join(slot.worker, cluster_state, observed):
+        if waits and is_alive and can_begin and may_join(slot.worker, cluster_state, observed):
             admissible.append(ViewMember(slot.worker, status.address))
     return admissible
 
@@ -100,11 +99,6 @@ def need_pause(
     if not (new and cluster_state.handover.copies and _is_any_training(observed.status(m.worker) for m in stay)):
         return []
     return [member for member in new if observed.workers[member.worker].status.applied is None]
-
-
-def is_regular(statuses: Iterable[WorkerStatus | None]) -> bool:
-    """Return whether the members with these statuses can pause before any batch, and not only before an epoch."""
-    return all(s is None or s.training is None or s.training.regular for s in statuses)
 
 
 def _is_any_training(statuses: Iterable[WorkerStatus | None]) -> bool:

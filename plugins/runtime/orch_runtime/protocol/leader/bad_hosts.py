@@ -22,7 +22,7 @@ even if it cannot be replaced.
 Hosts are identified by `AgentStatus.machine`, so a record also applies to later agents on the same machine.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Literal
@@ -100,10 +100,11 @@ def may_get_workers(cluster_state: ClusterState, status: AgentStatus) -> bool:
     return status.health == "" and not is_set_aside(cluster_state, status)
 
 
-def is_recorded(cluster_state: ClusterState, worker: WorkerId) -> bool:
-    """Return whether a failure of `worker` has already been recorded as evidence against its host."""
+def is_recorded(cluster_state: ClusterState, worker: WorkerId, causes: Collection[str] = ()) -> bool:
+    """Return whether a failure of `worker` is already evidence against its host. If given, only `causes` count."""
     evidence = (failure for host in cluster_state.bad_hosts for failure in host.evidence)
-    return any(failure.worker == worker for failure in (*cluster_state.host_failures, *evidence))
+    own = (failure for failure in (*cluster_state.host_failures, *evidence) if failure.worker == worker)
+    return any(not causes or failure.cause in causes for failure in own)
 
 
 def is_excused(cluster_state: ClusterState, failure: Failure) -> bool:
@@ -225,7 +226,7 @@ def _incidents(failures: Iterable[HostFailure]) -> int:
     slots = set[str]()
     for failure in failures:
         if _slot(failure) in slots or failure.at - began_at >= TOGETHER_S:
-            count = count + 1
+            count += 1
             began_at = failure.at
             slots = set()
         slots.add(_slot(failure))

@@ -84,20 +84,17 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
     due = max(cluster_state.save_at, cluster_state.first_step_at) + (
         HURRY_S if all_are_leaving else job.checkpoint_every_s
     )
-    if cluster_state.save > max(cluster_state.saved, cluster_state.unsaved):
-        if not has_member_left(cluster_state):
-            if wall < due:
-                return cluster_state, due
-            if all_are_leaving:
-                return cluster_state, None
-            late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
-            return _warn_once(
-                cluster_state, wall, f"{late}: the next one waits for it", "late"
-            ), None  # a constant text, so that repeats are suppressed
-        due = wall
+    is_pending = cluster_state.save > max(cluster_state.saved, cluster_state.unsaved)
+    may_be_lost = is_pending and has_member_left(cluster_state)
+    if may_be_lost or (wall >= due and not is_pending):
+        return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
     if wall < due:
         return cluster_state, due
-    return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
+    if all_are_leaving:
+        return cluster_state, None
+    # a constant text, so that repeats are suppressed
+    late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
+    return _warn_once(cluster_state, wall, f"{late}: the next one waits for it", "late"), None
 
 
 def has_failed_last(cluster_state: ClusterState) -> bool:

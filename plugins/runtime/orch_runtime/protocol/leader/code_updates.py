@@ -36,7 +36,7 @@ from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import checkpoint_schedule, differences
 from orch_runtime.protocol.leader.admission import ready
-from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.failure_detector import Observed, is_regular
 from orch_runtime.protocol.leader.rollback import roll_back
 from orch_runtime.protocol.leader.slot_assignment import has_agent, main_lacks_device, unhosted
 from orch_runtime.protocol.worker.member import EVICTED
@@ -113,6 +113,8 @@ def advance(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         return _fail(cluster_state, "the job was asked to stop", wall)
     if cluster_state.finished is not None:
         return _fail(cluster_state, "training has ended", wall)
+    if cluster_state.failure is not None:
+        return contain_failure(cluster_state, wall)
     if update.stage is UpdateStage.SAVING:
         return _save(cluster_state, update, observed, wall)
     return _try(cluster_state, update, observed, now, wall)
@@ -163,8 +165,6 @@ def contain_failure(cluster_state: ClusterState, wall: float) -> ClusterState:
 
 
 def _save(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, wall: float) -> ClusterState:
-    if cluster_state.failure is not None:
-        return contain_failure(cluster_state, wall)
     if cluster_state.end_at is not None:
         return _fail(cluster_state, "the script has ended training", wall)
     if checkpoint_schedule.has_member_left(cluster_state):
@@ -195,9 +195,7 @@ def _awaits_epoch(cluster_state: ClusterState, observed: Observed) -> bool:
 
     Some scripts can resume only there. That may take any time, so the update's timeout does not run meanwhile.
     """
-    statuses = map(observed.status, cluster_state.living_members)
-    is_irregular = any(s is not None and s.training is not None and not s.training.regular for s in statuses)
-    return is_irregular and cluster_state.status is JobStatus.RUNNING
+    return cluster_state.status is JobStatus.RUNNING and not is_regular(observed.statuses(cluster_state.living_members))
 
 
 def _switch(cluster_state: ClusterState, update: CodeUpdate, wall: float) -> ClusterState:
@@ -214,8 +212,6 @@ def _switch(cluster_state: ClusterState, update: CodeUpdate, wall: float) -> Clu
 
 
 def _try(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, now: float, wall: float) -> ClusterState:
-    if cluster_state.failure is not None:
-        return contain_failure(cluster_state, wall)
     if cluster_state.generation != update.generation:
         return _fail(cluster_state, "the states of the new workers differed", wall)
     if why := _why_trial_fails(cluster_state, observed, now):
@@ -238,7 +234,7 @@ def _why_trial_fails(cluster_state: ClusterState, observed: Observed, now: float
     for report, _ in observed.reports():
         if report.generation == generation and report.state is ProcessState.EXITED and report.exit_code != EVICTED:
             return f"{report.worker} {how_it_ended(report.exit_code, guess=True)} before it had completed a step"
-    statuses = [received.status for received in observed.workers.values() if received.status.generation == generation]
+    statuses = observed.of_generation(generation)
     if any(status.done is not None for status in statuses):
         return "the new code has no step left to train"
     if cluster_state.living_members or awaits_workers(cluster_state, observed, now):
@@ -279,9 +275,8 @@ def _held(cluster_state: ClusterState, observed: Observed) -> list[WorkerStatus]
 
     Members with the old code pause at a checkpoint. Members with the new code pause after their first step.
     """
-    statuses = map(observed.status, cluster_state.living_members)
     hold = cluster_state.hold
-    return [status for status in statuses if status is not None and status.held == hold]
+    return [status for status in observed.statuses(cluster_state.living_members) if status.held == hold]
 
 
 def _are_all(held: list[WorkerStatus], cluster_state: ClusterState) -> bool:

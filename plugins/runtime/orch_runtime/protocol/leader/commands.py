@@ -85,12 +85,11 @@ def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Chang
         return None
     if _is_last_holder(cluster_state, slot.worker):
         raise ConfigurationError(f"{slot.worker} is the only worker that has the state, so it cannot leave")
+    draining = (*cluster_state.draining, slot.worker)
     if replaced or slot.id == cluster_state.stand_in_slot:  # only `handover` decides whether that slot is filled
-        changed = replace(cluster_state, draining=(*cluster_state.draining, slot.worker))
-        return changed, f"{slot.worker} is drained and replaced"
+        return replace(cluster_state, draining=draining), f"{slot.worker} is drained and replaced"
     if is_server(slot.id):
-        changed = replace(cluster_state, drained=(*cluster_state.drained, slot.id))
-        changed = replace(changed, draining=(*changed.draining, slot.worker))
+        changed = replace(cluster_state, drained=(*cluster_state.drained, slot.id), draining=draining)
         return changed, f"{slot.worker} is drained: the job continues with one server less"
     left = cluster_state.wanted - 1
     low = cluster_state.job.min_workers
@@ -139,9 +138,7 @@ def _is_earlier(name: str, slot: Slot) -> bool:
 
 
 def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
-    view = cluster_state.view
-    present = () if view is None else view.workers
-    holders = [w for w in cluster_state.formed_members if w in present and w not in cluster_state.dead]
+    holders = [w for w in cluster_state.formed_members if w in cluster_state.living_members]
     staying = [w for w in holders if not cluster_state.must_leave(w)]
     return worker in holders and staying in ([], [worker])
 
@@ -152,14 +149,10 @@ def with_slots(cluster_state: ClusterState, wanted_slots: list[SlotId]) -> Clust
     The workers in other slots must leave. They are listed by worker id, so that they leave even if their slot is wanted
     again before they are gone.
     """
-    highest = max((_index(slot) for slot in wanted_slots), default=-1)
+    highest = max((int(slot[1:]) for slot in wanted_slots), default=-1)
     servers = [slot for slot in cluster_state.drained if is_server(slot)]
     drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in wanted_slots), *servers)
     others = [p for p in cluster_state.places if p.id not in wanted_slots and not is_server(p.id)]
     leaving = [p.worker for p in others if p.state is not IncarnationState.GONE]
     draining = sorted({*cluster_state.draining, *leaving}, key=worker_order)
     return replace(cluster_state, wanted=len(wanted_slots), drained=drained, draining=tuple(draining))
-
-
-def _index(slot: SlotId) -> int:
-    return int(slot[1:])

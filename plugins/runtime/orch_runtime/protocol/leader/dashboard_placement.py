@@ -14,7 +14,7 @@ from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_runtime.protocol.leader.failure_detector import Observed
-from orch_runtime.protocol.leader.slot_assignment import LOST_S
+from orch_runtime.protocol.leader.slot_assignment import LOST_S, reporting_agents
 
 
 def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -27,16 +27,13 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     current = cluster_state.dashboard or DashboardPlacement(SUBMITTER)
     if current.agent not in observed.agents and now - observed.leading_since <= LOST_S + observed.slack_s:
         return cluster_state  # it may not have found this leader yet
-    offers = {
-        agent: received.status.dashboard
-        for agent, received in observed.agents.items()
-        if received.status.dashboard is not None and now - received.at <= LOST_S + observed.slack_s
-    }
+    reporting = reporting_agents(observed, now)
+    offers = {agent: status.dashboard for agent, status in reporting.items() if status.dashboard is not None}
     if not offers:
         return cluster_state
 
     def rank(agent: AgentId) -> tuple[bool, bool, bool, AgentId]:
-        return observed.agents[agent].status.leaving, agent != SUBMITTER, agent != current.agent, agent
+        return reporting[agent].leaving, agent != SUBMITTER, agent != current.agent, agent
 
     best = min((agent for agent, offer in offers.items() if not offer.declined), key=rank, default=None)
     settings = offers[SUBMITTER].alert_settings if SUBMITTER in offers else None
@@ -49,7 +46,7 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if best == current.agent:
         return cluster_state
     if best is not None:
-        text = f"{observed.agents[best].status.host} now runs the dashboard and sends the alerts"
+        text = f"{reporting[best].host} now runs the dashboard and sends the alerts"
     else:
         text = f"no host can run the dashboard ({offers[min(offers)].declined}): to get alerts, run orch attach"
     return cluster_state.with_event(wall, EventKind.DASHBOARD, text)

@@ -8,7 +8,7 @@ removes them, as `orch drain` does. The shard count stays the same, so the job s
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, replace_if_changed
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, replace_if_changed
 from orch_core.contracts.device_messages import Rejection
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId
@@ -72,8 +72,8 @@ def _fingerprint(cluster_state: ClusterState, observed: Observed) -> str:
 
     It comes from the oldest member that has reported one, and is empty if none has.
     """
-    statuses = (observed.status(member) for member in cluster_state.living_members)
-    return next((status.fingerprint for status in statuses if status is not None and status.fingerprint), "")
+    statuses = observed.statuses(cluster_state.living_members)
+    return next((status.fingerprint for status in statuses if status.fingerprint), "")
 
 
 def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -85,17 +85,9 @@ def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     kept = [device for device in known if device in reported or device.agent in unheard]
     new = [device for device in reported if device not in known]
     for device in new:
-        cluster_state = cluster_state.with_events(
-            [
-                Event(
-                    wall,
-                    EventKind.DEVICE,
-                    device.text,
-                    device.worker,
-                    host=device.machine or device.host,
-                    cause=device.cause,
-                )
-            ]
+        host = device.machine or device.host
+        cluster_state = cluster_state.with_event(
+            wall, EventKind.DEVICE, device.text, device.worker, host=host, cause=device.cause
         )
     return replace_if_changed(cluster_state, out_of_service=(*kept, *new))
 

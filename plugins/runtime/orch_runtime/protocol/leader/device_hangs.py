@@ -71,7 +71,7 @@ def watched(cluster_state: ClusterState) -> list[WorkerId]:
 
 def step_s(cluster_state: ClusterState, observed: Observed) -> float:
     """Return the duration of a typical step on the slowest member, or 0 if none has measured it."""
-    speeds = [s.steps_per_s for w in cluster_state.living_members if (s := observed.status(w)) and s.steps_per_s]
+    speeds = [status.steps_per_s for status in observed.statuses(cluster_state.living_members) if status.steps_per_s]
     return 1 / min(speeds) if speeds else 0.0
 
 
@@ -87,7 +87,7 @@ def judge(cluster_state: ClusterState, observed: Observed, now: float) -> Iterat
 
     A worker is omitted while it is unclear whether healthy members have a copy of its training state.
     """
-    stalled = [s for w in watched(cluster_state) if (s := observed.status(w)) and stalled_s(s) >= STALLED_S]
+    stalled = [status for status in observed.statuses(watched(cluster_state)) if stalled_s(status) >= STALLED_S]
     typical_s = step_s(cluster_state, observed) if stalled else 0.0
     hung = {
         status.worker: status
@@ -97,7 +97,7 @@ def judge(cluster_state: ClusterState, observed: Observed, now: float) -> Iterat
     if not hung:
         return
     others = [worker for worker in cluster_state.living_members if worker not in hung]
-    reporting = [s for w in others if (s := observed.status(w)) and not is_stale(w, observed, now)]
+    reporting = [status for status in observed.statuses(others) if not is_stale(status.worker, observed, now)]
     working = [s for s in reporting if stalled_s(s) < STALLED_S]
     view = cluster_state.view
     were_formed = {*cluster_state.formed_members}

@@ -60,22 +60,18 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         return cluster_state
     if cluster_state.forgotten is not None:
         return cluster_state  # `log_recovery` ends only when living members have answered, and a rollback leaves none
-    reporters = [
-        received
-        for received in observed.workers.values()
-        if received.status.comparisons.difference is not None and received.status.generation == cluster_state.generation
-    ]
+    reporters = [s for s in observed.of_generation(cluster_state.generation) if s.comparisons.difference is not None]
     if not reporters:
         return cluster_state
     members = cluster_state.living_members
     if any(worker not in observed.workers and now < silent_at(worker, observed) for worker in members):
         return cluster_state  # a new leader does not know yet when each member has started
-    reported = filter(None, (received.status.comparisons.difference for received in reporters))
+    reported = filter(None, (status.comparisons.difference for status in reporters))
     # a member that has sent no digests names no entry
     difference = max(reported, key=lambda report: bool(report.entry))
-    agreed_at = max(received.status.comparisons.agreed_at or GlobalStep(0) for received in reporters)
-    may_write = {*members} - {received.status.worker for received in reporters}
-    is_early = now < min(received.moved_at for received in reporters) + REPORTS_S
+    agreed_at = max(status.comparisons.agreed_at or GlobalStep(0) for status in reporters)
+    may_write = {*members} - {status.worker for status in reporters}
+    is_early = now < min(observed.workers[status.worker].moved_at for status in reporters) + REPORTS_S
     if may_write and is_early and not _checkpoint(cluster_state, agreed_at, observed):
         return cluster_state
     if may_write and is_early and len(_pieces(difference, observed)) == 1 and not _minority(difference, observed):
@@ -96,11 +92,8 @@ def compare_at_failure(cluster_state: ClusterState, observed: Observed, wall: fl
     if (failed_comparison := _comparisons(failure.worker, observed).open_step) is None:
         return cluster_state
     reports = [_comparisons(worker, observed) for worker in cluster_state.living_members]
-    digests = [
-        report.open_step[1]
-        for report in reports
-        if report.open_step is not None and report.open_step[0] == failed_comparison[0]
-    ]
+    compared = filter(None, (report.open_step for report in reports))
+    digests = [digest for step, digest in compared if step == failed_comparison[0]]
     if len({*digests}) <= 1:
         is_known = len(digests) == len(reports) > 1
         return replace(cluster_state, failure=replace(failure, states_equal=True)) if is_known else cluster_state
@@ -208,13 +201,8 @@ def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep, observed: Ob
 
     `agreed_at` is the last step at which the states were found equal. The checkpoint must not be later than that step.
     """
-    ours = (
-        received.status
-        for received in observed.workers.values()
-        if received.status.generation == cluster_state.generation
-    )
-    names = [*(name for status in ours for name in status.comparisons.saved), *cluster_state.named_checkpoints]
-    return ancestry.before_difference(names, agreed_at)
+    saved = (name for status in observed.of_generation(cluster_state.generation) for name in status.comparisons.saved)
+    return ancestry.before_difference([*saved, *cluster_state.named_checkpoints], agreed_at)
 
 
 def _comparisons(worker: WorkerId, observed: Observed) -> Comparisons:

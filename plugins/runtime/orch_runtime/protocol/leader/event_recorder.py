@@ -21,9 +21,9 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recove
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.host_summary import with_node
-from orch_runtime.messages.status import ProcessReport, ProcessState, Progress
+from orch_runtime.messages.status import Progress
 from orch_runtime.mode_traits import traits_of
-from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
+from orch_runtime.protocol.leader.failure_detector import Observed, exit_of, is_stopped, silent_at
 from orch_runtime.protocol.leader.hang_detector import slow_for_s
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
 from orch_runtime.protocol.leader.worker_lifecycle import ASKED_TO_LEAVE, exit_event, leave_cause
@@ -198,11 +198,10 @@ class EventRecorder:
         The leader's other rules ignore such a report, because they already count the worker as dead.
         """
         replaced = (worker for worker in after.dead if worker not in before.dead_set and worker not in after.slot_of)
-        self._unexplained += (
-            worker for worker in replaced if _exit_of(worker, observed) is None and not after.is_rolling_back
-        )
+        if not after.is_rolling_back:
+            self._unexplained += (worker for worker in replaced if exit_of(worker, observed) is None)
         for worker in () if before.status.final else [*self._unexplained]:
-            if report := _exit_of(worker, observed):
+            if report := exit_of(worker, observed):
                 self._unexplained.remove(worker)
                 yield exit_event(report, before, wall)
 
@@ -268,11 +267,6 @@ def with_nodes(event: Event, nodes: Mapping[str, str]) -> Event:
     return replace(event, text=text, node=nodes.get(event.host or ""))
 
 
-def _exit_of(worker: WorkerId, observed: Observed) -> ProcessReport | None:
-    reported = observed.report(worker)
-    return reported[0] if reported and reported[0].state is ProcessState.EXITED else None
-
-
 def _located(event: Event, step: GlobalStep, before: ClusterState, after: ClusterState) -> Event:
     """Return the event with a missing step and host filled in from the cluster state."""
     host = event.host
@@ -300,11 +294,9 @@ def _removals(
     exited = {event.worker for event in after.events if event.kind in REPORTED_EXITS}
     groups: dict[tuple[str, str], list[WorkerId]] = {}
     for worker in old.workers:
-        if (
-            worker not in view.worker_set
-            and worker not in exited
-            and (cause := _cause(worker, before, after, observed, now))
-        ):
+        if worker in view.worker_set or worker in exited:
+            continue
+        if cause := _cause(worker, before, after, observed, now):
             slot = before.slot_of.get(worker)
             groups.setdefault(("" if slot is None else slot.host, cause), []).append(worker)
     if len(groups) > BATCH:  # so many events would displace that of the view

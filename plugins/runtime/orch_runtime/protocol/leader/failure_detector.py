@@ -30,7 +30,7 @@ leader that was itself suspended does not mistake others for silent.
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from operator import attrgetter
 from typing import NamedTuple
@@ -81,74 +81,51 @@ class Heard[S: WorkerStatus | AgentStatus]:
 
 def hear[S: WorkerStatus | AgentStatus](previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     """Return the leader's record of a process, updated with a status message, or None if that message is outdated."""
-    broken = status.broken if isinstance(status, WorkerStatus) else None
-    phase = status.phase if isinstance(status, WorkerStatus) else None
-    leaving = isinstance(status, WorkerStatus) and status.leaving
-    unreachable_since = now if isinstance(status, WorkerStatus) and status.accuses else None
     if previous is None:
-        since = now if leaving else None
-        broken_since = None if broken is None else now
-        return Heard(
-            status,
-            now,
-            now,
-            broken_since,
-            since,
-            moved_at=now,
-            accuses_since=unreachable_since,
-            stepped_at=now,
-            blocked_since=now,
-            busy_at=_busy_at({}, status, now),
-        )
-    old: WorkerStatus | AgentStatus = previous.status
-    if status.sequence <= old.sequence:
+        previous = Heard(status, now, now, moved_at=now, stepped_at=now, blocked_since=now)
+    elif status.sequence <= previous.status.sequence:
         return None
-    same_phase = isinstance(old, AgentStatus) or old.phase == phase
-    same_broken = isinstance(old, WorkerStatus) and old.broken == broken
-    broken_since = None if broken is None else previous.broken_since if same_broken else now
     back_at = now if now - previous.at > MISSED_S else previous.back_at
-    shrunk = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and {*old.reached} - {*status.reached}
-    moved_at, longest_s = _progress(previous, status, now)
-    if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
-        unreachable_since = previous.accuses_since if old.accuses and status.accuses else unreachable_since
-    has_stepped = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.applied != status.applied
-    same_blocked = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.blocked == status.blocked
+    if isinstance(status, AgentStatus):
+        busy_at = _busy_at(previous.busy_at, status, now)
+        return replace(previous, status=status, at=now, back_at=back_at, busy_at=busy_at)
+    old = previous.status
+    assert isinstance(old, WorkerStatus)
+    moved_at = previous.moved_at
+    longest_s = previous.longest_s
+    if old.paused != status.paused:  # a pause says nothing about the speed of the script
+        moved_at = now
+        longest_s = 0.0
+    elif _POSITION(old) != _POSITION(status):
+        longest_s = max(now - moved_at, longest_s) if old.applied == status.applied else 0.0
+        moved_at = now
+    broken_since = previous.broken_since if old.broken == status.broken else None
     return Heard(
         status,
         now,
-        phase_since=previous.phase_since if same_phase else now,
-        broken_since=broken_since,
-        leaving_since=None if not leaving else now if previous.leaving_since is None else previous.leaving_since,
+        phase_since=previous.phase_since if old.phase == status.phase else now,
+        broken_since=_since(status.broken is not None, broken_since, now),
+        leaving_since=_since(status.leaving, previous.leaving_since, now),
         back_at=back_at,
-        shrunk_at=now if shrunk else previous.shrunk_at,
+        shrunk_at=now if {*old.reached} - {*status.reached} else previous.shrunk_at,
         moved_at=moved_at,
         longest_s=longest_s,
-        accuses_since=unreachable_since,
-        stepped_at=now if has_stepped else previous.stepped_at,
-        blocked_since=previous.blocked_since if same_blocked else now,
-        busy_at=_busy_at(previous.busy_at, status, now),
+        accuses_since=_since(status.accuses, previous.accuses_since if old.view == status.view else None, now),
+        stepped_at=previous.stepped_at if old.applied == status.applied else now,
+        blocked_since=previous.blocked_since if old.blocked == status.blocked else now,
     )
 
 
-def _busy_at(
-    before: Mapping[WorkerId, float], status: WorkerStatus | AgentStatus, now: float
-) -> Mapping[WorkerId, float]:
-    if isinstance(status, WorkerStatus):
-        return before
+def _since(holds: bool, earlier: float | None, now: float) -> float | None:
+    """Return since when a condition holds, or None if it does not. `earlier` is the result for the previous status."""
+    if not holds:
+        return None
+    return now if earlier is None else earlier
+
+
+def _busy_at(before: Mapping[WorkerId, float], status: AgentStatus, now: float) -> Mapping[WorkerId, float]:
     running = (report for report in status.processes if report.state is ProcessState.RUNNING)
     return {r.worker: now if r.is_busy else before[r.worker] for r in running if r.is_busy or r.worker in before}
-
-
-def _progress[S: WorkerStatus | AgentStatus](previous: Heard[S], status: S, now: float) -> tuple[float, float]:
-    old: WorkerStatus | AgentStatus = previous.status
-    if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
-        return previous.moved_at, 0.0
-    if old.paused != status.paused:  # a pause says nothing about the speed of the script
-        return now, 0.0
-    if _POSITION(old) == _POSITION(status):
-        return previous.moved_at, previous.longest_s
-    stayed = now - previous.moved_at
-    return now, max(stayed, previous.longest_s) if old.applied == status.applied else 0.0
 
 
 @dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
@@ -179,6 +156,14 @@ class Observed:
     def status(self, worker: WorkerId) -> WorkerStatus | None:
         received = self.workers.get(worker)
         return received.status if received else None
+
+    def statuses(self, workers: Iterable[WorkerId]) -> list[WorkerStatus]:
+        """Return the statuses of those of `workers` that have reported, in the given order."""
+        return [received.status for worker in workers if (received := self.workers.get(worker))]
+
+    def of_generation(self, generation: int) -> list[WorkerStatus]:
+        """Return the statuses of all workers that were started after exactly `generation` rollbacks."""
+        return [received.status for received in self.workers.values() if received.status.generation == generation]
 
     def reports(self) -> Iterator[tuple[ProcessReport, Heard[AgentStatus]]]:
         for received in self.agents.values():
@@ -398,6 +383,11 @@ def holds_state(worker: WorkerId, observed: Observed) -> bool:
     return status is not None and status.applied is not None and status.phase in (Phase.TRAINING, Phase.DONE)
 
 
+def is_regular(statuses: Iterable[WorkerStatus]) -> bool:
+    """Return whether the members with these statuses can pause before any batch, and not only before an epoch."""
+    return all(status.training is None or status.training.regular for status in statuses)
+
+
 def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, observed: Observed) -> bool:
     """Return whether `worker` can leave because the other `members` hold all of its optimizer state.
 
@@ -410,7 +400,7 @@ def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, o
     leaver = observed.status(worker) if worker in members else None
     if leaver is None or not leaver.owned:
         return True
-    others = [status for member in members if member != worker and (status := observed.status(member))]
+    others = observed.statuses(member for member in members if member != worker)
     settled = all(status.view == view.number and status.settled for status in (leaver, *others))
     known = settled and (worker in view.leaving or leaver.owned == nothing(leaver.owned))
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in (leaver, *others))
@@ -424,7 +414,7 @@ def count_ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
 
     This can happen when optimizer state is split among the members. The result is 0 until their reports are conclusive.
     """
-    statuses = [status for member in members if (status := observed.status(member)) and status.applied is not None]
+    statuses = [status for status in observed.statuses(members) if status.applied is not None]
     begun = any(status.applied != BEFORE_FIRST_STEP for status in statuses)  # before that there is no such state
     return lost(status.owned for status in statuses) if begun and all(status.settled for status in statuses) else 0
 
@@ -439,10 +429,15 @@ def end_of(report: ProcessReport) -> str:
     return how_it_ended(report.exit_code) + in_local_rank(report.local_rank)
 
 
-def death_of(worker: WorkerId, observed: Observed) -> str:
+def exit_of(worker: WorkerId, observed: Observed) -> ProcessReport | None:
+    """Return the report of a worker's agent if that shows the worker's exit, and otherwise None."""
     reported = observed.report(worker)
-    known = reported is not None and reported[0].state is ProcessState.EXITED
-    return f"{worker} {end_of(reported[0]) if reported and known else 'is dead'}"
+    return reported[0] if reported and reported[0].state is ProcessState.EXITED else None
+
+
+def death_of(worker: WorkerId, observed: Observed) -> str:
+    report = exit_of(worker, observed)
+    return f"{worker} {'is dead' if report is None else end_of(report)}"
 
 
 def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
@@ -478,7 +473,7 @@ def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
     if cluster_state.may_have_lost_steps:
         return known
     members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
-    holders = [s for w in members if (s := observed.status(w)) and s.applied is not None]
+    holders = [status for status in observed.statuses(members) if status.applied is not None]
     furthest = max((s.applied for s in holders if s.applied is not None), default=None)
     points = [known, *(training_point_of(s) for s in holders if s.applied == furthest)]
     # a dead worker's note has only the global step

@@ -16,7 +16,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_runtime.protocol.leader.failure_detector import Observed
-from orch_runtime.protocol.leader.slot_assignment import LOST_S
+from orch_runtime.protocol.leader.slot_assignment import LOST_S, reporting_agents
 
 
 def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -29,11 +29,7 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         return cluster_state
     if current not in observed.agents and now - observed.leading_since <= LOST_S + observed.slack_s:
         return cluster_state  # it may not have found this leader yet
-    reporting = {
-        agent: received.status
-        for agent, received in observed.agents.items()
-        if now - received.at <= LOST_S + observed.slack_s
-    }
+    reporting = reporting_agents(observed, now)
     coordinating = {replica.agent for replica in cluster_state.coordinators}
 
     def rank(agent: AgentId) -> tuple[bool, bool, bool, bool, AgentId]:
@@ -48,11 +44,8 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     cluster_state = replace(cluster_state, manager=best)
     if best is not None:
         text = f"{reporting[best].host} now starts and replaces the job's hosts"
-        return (
-            cluster_state.with_event(wall, EventKind.MANAGER, text)
-            if current == SUBMITTER or best == SUBMITTER
-            else cluster_state
-        )
+        is_news = SUBMITTER in (current, best)
+        return cluster_state.with_event(wall, EventKind.MANAGER, text) if is_news else cluster_state
     why = next((f" ({status.cannot_launch})" for status in reporting.values() if status.cannot_launch), "")
     text = f"no host can use {cluster_state.job.cluster}{why}: to replace lost hosts, run orch attach where it can"
     return cluster_state.with_event(wall, EventKind.MANAGER, text)

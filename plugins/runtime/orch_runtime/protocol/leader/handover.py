@@ -30,7 +30,9 @@ from orch_runtime.protocol.leader.failure_detector import Observed, leaves
 from orch_runtime.protocol.leader.slot_assignment import (
     LOST_S,
     agents_with_room,
+    allowed_incarnation,
     has_agent,
+    newest_incarnation,
     spare_places,
     without_place,
 )
@@ -94,8 +96,7 @@ def retained_without(cluster_state: ClusterState, observed: Observed, removed: C
 def _take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Record how many copies the job's blocks should have, and forget the waivers of workers that have left."""
     handover = cluster_state.handover
-    statuses = (status for worker in cluster_state.living_members if (status := observed.status(worker)))
-    copies = max((status.block_copies for status in statuses), default=0)
+    copies = max((status.block_copies for status in observed.statuses(cluster_state.living_members)), default=0)
     if not (copies or handover.copies):
         return cluster_state
     living = {*cluster_state.living_members}
@@ -169,15 +170,13 @@ def _provide_holder(
 ) -> ClusterState:
     """Wait for a process that is on its way, start a stand-in, or else let the retained holders leave."""
     handover = cluster_state.handover
-    has_all_statuses = (
-        now > observed.leading_since + LOST_S + observed.slack_s
-    )  # before that, a new leader cannot know where there is room
+    # before that, a new leader cannot know where there is room
+    has_all_statuses = now > observed.leading_since + LOST_S + observed.slack_s
     if has_all_statuses and MAIN in without_place(cluster_state, observed, now):
         return _give_up(cluster_state, MAIN_FIRST, wall, needs_room=True)
     if handover.since is None:
-        return (
-            cluster_state  # the slot of a holder that is leaving will be filled again, or only a stand-in is retained
-        )
+        # the slot of a holder that is leaving will be filled again, or only a stand-in is retained
+        return cluster_state
     if wall >= handover.since + PATIENCE_S:
         return _give_up(cluster_state, f"no other process has taken over within {PATIENCE_S:.0f} s", wall)
     if handover.stand_in and _lost_stand_ins(cluster_state) >= STAND_INS:
@@ -204,7 +203,7 @@ def _provide_holder(
 
 def _start_stand_in(cluster_state: ClusterState, wall: float) -> ClusterState:
     slot = cluster_state.stand_in_slot
-    first = _incarnation(cluster_state) + 1
+    first = newest_incarnation(cluster_state.slots_by_id.get(slot)) + 1
     names = ", ".join(cluster_state.handover.retained)
     text = f"the temporary server {slot} starts first, so that the table rows of {names} keep all their copies"
     return _change(cluster_state, stand_in=first).with_event(wall, EventKind.STAND_IN, text)
@@ -279,17 +278,10 @@ def _is_dismissed_stand_in(worker: WorkerId, cluster_state: ClusterState) -> boo
     return _slot(worker) == cluster_state.stand_in_slot and not cluster_state.handover.stand_in
 
 
-def _incarnation(cluster_state: ClusterState) -> int:
-    """Return the incarnation number of the newest process in the stand-in's slot, or 0 if there has been none."""
-    slot = cluster_state.slots_by_id.get(cluster_state.stand_in_slot)
-    return 0 if slot is None else slot_and_incarnation(slot.worker)[1]
-
-
 def _lost_stand_ins(cluster_state: ClusterState) -> int:
     """Count the stand-ins that have ended since the leader asked for the first one."""
     slot = cluster_state.slots_by_id.get(cluster_state.stand_in_slot)
-    is_empty = slot is None or slot.state is IncarnationState.GONE
-    return _incarnation(cluster_state) + is_empty - cluster_state.handover.stand_in
+    return allowed_incarnation(slot) - cluster_state.handover.stand_in
 
 
 # ---------------------------------------------------------------- facts about members
@@ -313,7 +305,7 @@ def _can_continue(cluster_state: ClusterState, observed: Observed) -> bool:
 
 
 def _is_paused(cluster_state: ClusterState, observed: Observed) -> bool:
-    return any(status is not None and status.paused for status in map(observed.status, cluster_state.living_members))
+    return any(status.paused for status in observed.statuses(cluster_state.living_members))
 
 
 def _slot(worker: WorkerId) -> SlotId:

@@ -116,7 +116,7 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
             entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=device)
             if is_stale(worker, observed, now):  # it may have made further steps after its last status
                 entries[worker] = replace(entries[worker], made=reached(cluster_state, observed).global_step)
-        cluster_state, due_alone = _check_last_member(cluster_state, view, observed, now)
+        cluster_state, due_alone = _check_last_member(cluster_state, observed, now)
         check_times += [] if due_alone is None else [due_alone]
         cluster_state = _check_collective(cluster_state, view, observed, now, wall)
     for entry in entries.values():
@@ -175,7 +175,7 @@ def _waited_for(
 
     Each item is (member, time at which it counts as stuck, whether its device is the cause).
     """
-    living = [h for w in view.workers if w not in cluster_state.dead_set and (h := observed.workers.get(w)) is not None]
+    living = [observed.workers[worker] for worker in cluster_state.living_members if worker in observed.workers]
     in_script = {h.status.worker for h in living if where(h, observed, now) is not None}
     idle = [h for h in living if h.status.worker not in in_script and stalled_s(h.status) < STALLED_S]
     by_step: dict[Step, tuple[bool, float, float]] = {}  # whether others wait in it, since when, and the patience
@@ -269,7 +269,7 @@ def _check_collective(
     """
     members = [received for worker in view.workers if (received := observed.workers.get(worker)) is not None]
     inside = [
-        received.status for received in members if received.status.in_collective and received.status.view == view.number
+        status for status in observed.statuses(view.workers) if status.in_collective and status.view == view.number
     ]
     if not inside or len(members) < len(view.workers) or cluster_state.job.step_timeout_s == 0:
         return cluster_state
@@ -283,14 +283,14 @@ def _check_collective(
 
 
 def _check_last_member(
-    cluster_state: ClusterState, view: View, observed: Observed, now: float
+    cluster_state: ClusterState, observed: Observed, now: float
 ) -> tuple[ClusterState, float | None]:
     """Fail the job if its only remaining member hangs in the same shard and step as an earlier worker did.
 
     The shard's data or the script is then the likely cause. A member counts as hung after ``--step-timeout``. Returns
     the cluster state and the time at which to check again.
     """
-    living = [w for w in view.workers if w not in cluster_state.dead_set]
+    living = cluster_state.living_members
     received = observed.workers.get(living[0]) if len(living) == 1 else None
     location = where(received, observed, now) if received is not None else None
     timeout_s = cluster_state.job.step_timeout_s
@@ -352,10 +352,9 @@ def _with_event(cluster_state: ClusterState, entry: Stuck, stacks: Stacks, wall:
 
 
 def _text(entry: Stuck, outcome: Outcome, step: int, shard: Shard | None) -> str:
+    subject = f"the device of {entry.worker}" if entry.device else entry.worker
     location = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
-    subject, location = (
-        (f"the device of {entry.worker}", f"in step {step}") if entry.device else (entry.worker, location)
-    )
+    location = f"in step {step}" if entry.device else location
     end = f"{f', at {entry.frame}' if entry.frame else ''}: {CONSEQUENCES[outcome]}"
     if outcome is Outcome.WAITED_FOR:
         return f"{subject} is slow {location} (at least {int(entry.for_s)} s){end}"

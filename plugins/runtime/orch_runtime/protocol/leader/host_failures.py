@@ -138,21 +138,10 @@ def _lost_devices(cluster_state: ClusterState, observed: Observed, wall: float) 
     for received in observed.agents.values():
         for device in received.status.out_of_service:
             matters = received.status.lost_room or device.cause != "device"
-            if (
-                matters
-                and device not in cluster_state.out_of_service
-                and not _is_known_loss(cluster_state, device.worker)
-            ):
+            # A worker can lose several devices, and an agent reports them again when it reconnects.
+            is_new = matters and device not in cluster_state.out_of_service
+            if is_new and not bad_hosts.is_recorded(cluster_state, device.worker, bad_hosts.CONCLUSIVE):
                 yield HostFailure(bad_hosts.machine_of(received.status), device.worker, device.cause, device.text, wall)
-
-
-def _is_known_loss(cluster_state: ClusterState, worker: WorkerId) -> bool:
-    """Return whether a lost device of this worker has already been counted against its host.
-
-    A worker can lose several devices, and an agent reports them again when it reconnects.
-    """
-    known = (*cluster_state.host_failures, *(failure for host in cluster_state.bad_hosts for failure in host.evidence))
-    return any(failure.worker == worker and failure.cause in bad_hosts.CONCLUSIVE for failure in known)
 
 
 def _machine(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> str | None:
@@ -174,13 +163,9 @@ def _is_last(cluster_state: ClusterState, failure: HostFailure) -> bool:
     """Return whether the failed worker's slot has used up its restarts (`max_restarts`) on the worker's host."""
     assert failure.worker is not None
     slot = slot_and_incarnation(failure.worker)[0]
-    recent = (
-        earlier for earlier in cluster_state.host_failures if failure.at - earlier.at < bad_hosts.RESTARTS_WINDOW_S
-    )
-    workers = (
-        earlier.worker for earlier in recent if earlier.machine == failure.machine and earlier.worker is not None
-    )
-    return sum(slot_and_incarnation(worker)[0] == slot for worker in workers) >= cluster_state.job.max_restarts
+    on_host = (earlier for earlier in cluster_state.host_failures if earlier.machine == failure.machine)
+    recent = (earlier.worker for earlier in on_host if failure.at - earlier.at < bad_hosts.RESTARTS_WINDOW_S)
+    return sum(slot_and_incarnation(worker)[0] == slot for worker in recent if worker) >= cluster_state.job.max_restarts
 
 
 def _keep_checkpoints(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:

@@ -40,7 +40,6 @@ from orch_core.contracts.cluster_state import (
     IncarnationState,
     Recutting,
     Slot,
-    View,
     replace_if_changed,
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
@@ -316,9 +315,7 @@ def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observ
 
     Return 0 if no failed worker is writing a checkpoint.
     """
-    statuses = [
-        received.status for worker, received in observed.workers.items() if worker not in cluster_state.dead_set
-    ]
+    statuses = observed.statuses(observed.workers.keys() - cluster_state.dead_set)
     saving = any(status.is_saving and status.failure is not None for status in statuses)
     return failure.at + SAVING_S if saving else 0.0
 
@@ -334,11 +331,10 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         (s for s in statuses if s.applied is not None), key=lambda s: (s.applied, s.worker in members), default=None
     )
     step = cluster_state.rollbacks[-1].step if cluster_state.is_rolling_back else GlobalStep(0)
-    if furthest is not None and furthest.applied is not None:
+    if furthest is not None:
         step = furthest.global_step
     if cluster_state.finished is not None:
         step = cluster_state.finished.steps
-    by_worker = {s.worker: s for s in statuses}
     unheard = {*silent_members(cluster_state, observed, now)}
     # A script may evaluate after its loops, and end at once.
     reporting = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
@@ -352,12 +348,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
         samples_per_s=furthest.samples_per_s if furthest else 0.0,
         steps_per_s=furthest.steps_per_s if furthest else 0.0,
         first_step_at=cluster_state.first_step_at,
-        workers=tuple(
-            _worker_progress(
-                p, by_worker.get(p.worker), cluster_state.view, unheard, cluster_state.retained_set, observed, now
-            )
-            for p in cluster_state.active_slots
-        ),
+        workers=tuple(_worker_progress(p, cluster_state, unheard, observed, now) for p in cluster_state.active_slots),
         training=next((s.training for s in statuses if s.training is not None), None),
         cursor=furthest.cursor if furthest else None,
         evaluated={**values, **evaluated.evaluated} if evaluated else {},
@@ -412,8 +403,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     view = cluster_state.view
     assert view is not None
     if cluster_state.finished is None:
-        statuses = [s for w in view.workers if (s := observed.status(w)) is not None]
-        results = {s.worker: s.done for s in statuses if s.done is not None}
+        results = {s.worker: s.done for s in observed.statuses(view.workers) if s.done is not None}
         result = next(iter(results.values()))
         digests = {worker: finished.digest for worker, finished in results.items()}
         if differences.differ_at_end(digests, observed):
@@ -437,17 +427,15 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
             f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
         )
         return reopened.with_event(wall, EventKind.RESTART, text)
-    reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
     alive = {slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
-    running = any(  # the last report of a lost host may still list a worker that has been replaced
-        now
-        <= (
-            max(silent_at(r.worker, observed), agent.at + STALL_S)
-            if r.worker in alive
-            else agent.at + LOST_S + observed.slack_s
-        )
-        for r, agent in reports
-    )
+
+    def may_run_until(worker: WorkerId, reported_at: float) -> float:
+        if worker in alive:
+            return max(silent_at(worker, observed), reported_at + STALL_S)
+        return reported_at + LOST_S + observed.slack_s  # a lost host's last report may still list a replaced worker
+
+    reports = ((r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED)
+    running = any(now <= may_run_until(report.worker, agent.at) for report, agent in reports)
     if running or not cluster_state.ended or not any(True for _ in observed.reports()):
         return cluster_state
     if main_worker.may_be_running(cluster_state, observed, now):
@@ -479,11 +467,7 @@ def _end_is_lost(cluster_state: ClusterState) -> bool:
 
     Workers that are not members do not matter here. They have started too late to receive the final state.
     """
-    return (
-        cluster_state.view is not None
-        and not cluster_state.ended
-        and all(w in cluster_state.dead_set for w in cluster_state.view.workers)
-    )
+    return cluster_state.view is not None and not cluster_state.ended and not cluster_state.living_members
 
 
 def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
@@ -503,7 +487,7 @@ def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, w
     view = cluster_state.view
     if view is None or cluster_state.failure is not None:
         return cluster_state
-    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead_set]
+    statuses = observed.statuses(cluster_state.living_members)
     by_worker = {status.worker: status for status in statuses}
     for member in statuses:
         other = None if member.astray is None else by_worker.get(member.astray)
@@ -544,7 +528,7 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     view = cluster_state.view
     if view is None or cluster_state.end_at is not None:
         return cluster_state
-    known = (observed.status(w) for w in view.workers if w not in cluster_state.dead_set)
+    known = map(observed.status, cluster_state.living_members)
     statuses = [s if s is not None and s.opened == view.number else None for s in known]
     last = max((s.stops for s in statuses if s is not None and s.stops is not None), default=None)
     if last is None:
@@ -595,17 +579,12 @@ def _status(cluster_state: ClusterState) -> JobStatus:
 
 
 def _worker_progress(
-    slot: Slot,
-    status: WorkerStatus | None,
-    view: View | None,
-    unheard: Set[WorkerId],
-    retained: Set[WorkerId],
-    observed: Observed,
-    now: float,
+    slot: Slot, cluster_state: ClusterState, unheard: Set[WorkerId], observed: Observed, now: float
 ) -> WorkerProgress:
-    step = None
-    if status is not None and status.applied is not None:
-        step = status.global_step
+    status = None if slot.worker in cluster_state.dead_set else observed.status(slot.worker)
+    step = None if status is None or status.applied is None else status.global_step
+    if slot.state is IncarnationState.GONE:  # by now its pid may belong to another process
+        return WorkerProgress(slot.worker, None, slot.host, slot.state.value, (), step, slot.why)
     doing = status.doing if status else "starting"
     if status is not None and status.computing is not None:
         doing = f"computing shard {status.computing} of step {status.global_step}"
@@ -613,29 +592,29 @@ def _worker_progress(
         doing = f"{blocked_ports.KEPT_OUT}{blocked[0]}"
     if slot.state is IncarnationState.LEAVING:
         doing = "leaves as soon as another worker has the state"
-    if slot.worker in retained:
+    if slot.worker in cluster_state.retained_set:
         doing = "leaves as soon as another process can take over its table rows"
     if is_busy(slot.worker, observed, now):
         doing = "is busy in a long call that holds the GIL"
     if slot.worker in unheard:
         doing = f"is not heard: {evict_hint(slot.worker)}"
-    gone = slot.state is IncarnationState.GONE
+    view = cluster_state.view
     return WorkerProgress(
         id=slot.worker,
-        pid=None if gone else slot.pid,  # by now it may belong to another process
+        pid=slot.pid,
         host=slot.host,
         state=slot.state.value,
-        shards=status.shards if status and not gone else (),
+        shards=status.shards if status else (),
         step=step,
-        doing=slot.why if gone else doing,
-        pass_ms=0.0 if status is None or gone else status.pass_ms,
-        unreachable=status.unreachable if status and view and status.view == view.number and not gone else (),
-        reached=status.reached if status and not gone else (),
-        owned_bytes=status.owned_bytes if status and not gone else 0,
-        blocks=status.blocks if status and not gone else None,
-        profile=status.profile if status and not gone else None,
-        phases_ms=status.phases_ms if status and not gone else {},
-        other_pids=reported[0].other_pids if not gone and (reported := observed.report(slot.worker)) else (),
+        doing=doing,
+        pass_ms=status.pass_ms if status else 0.0,
+        unreachable=status.unreachable if status and view and status.view == view.number else (),
+        reached=status.reached if status else (),
+        owned_bytes=status.owned_bytes if status else 0,
+        blocks=status.blocks if status else None,
+        profile=status.profile if status else None,
+        phases_ms=status.phases_ms if status else {},
+        other_pids=reported[0].other_pids if (reported := observed.report(slot.worker)) else (),
     )
 
 

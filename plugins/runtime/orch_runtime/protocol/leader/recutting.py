@@ -30,7 +30,7 @@ from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobStatus
-from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.failure_detector import Observed, is_regular
 
 HOLDERS = 2  # members that hold the state at any time during a fallback, so that one may die
 HOLDING_S = 120.0  # the longest that more than one waits for a replacement, which may need the slot of one of them
@@ -66,7 +66,7 @@ def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple
     if cluster_state.view is not None and cluster_state.view.awaits_main:  # fewer shards would not shorten the pause
         return replace_if_changed(cluster_state, recutting=replace(record, missing_since=None)), None
     wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
-    if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):
+    if record.too_few < wanted < record.shards and not is_regular(observed.statuses(cluster_state.living_members)):
         record = replace(record, too_few=record.shards)
         cluster_state = cluster_state.with_event(wall, EventKind.RECUT, IRREGULAR.format(shards=record.shards))
     wanted = wanted if wanted > record.too_few else record.shards
@@ -151,7 +151,7 @@ def stays_until(
     until = (now if received.leaving_since is None else received.leaving_since) + HOLDING_S
     if now >= until:
         return None
-    working = [status for other in survivors if (status := observed.status(other)) and status.fallback is None]
+    working = [status for status in observed.statuses(survivors) if status.fallback is None]
     if not received.status.fallback.is_adopted or any(status.opened != view.number for status in working):
         return until  # a member in a long pass adopts the plan only afterwards
     record = None if cluster_state.stop else cluster_state.recutting
@@ -171,11 +171,6 @@ def _rule_out(cluster_state: ClusterState, record: Recutting, too_few: int) -> C
     holders = max(1, min(HOLDERS, in_use - 1))  # one slot must be free for a replacement
     record = replace(record, too_few=too_few, holders=holders, missing_since=None)
     return _request(replace(cluster_state, recutting=record), record.shards)
-
-
-def _is_irregular(cluster_state: ClusterState, observed: Observed) -> bool:
-    statuses = (status for worker in cluster_state.living_members if (status := observed.status(worker)))
-    return any(status.training is not None and not status.training.regular for status in statuses)
 
 
 def _requested(cluster_state: ClusterState) -> int:

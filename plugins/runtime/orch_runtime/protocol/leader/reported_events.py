@@ -46,7 +46,7 @@ def add_mixed_hardware(cluster_state: ClusterState, observed: Observed, wall: fl
     view = cluster_state.view
     if view is None or cluster_state.formed == view.number:
         return cluster_state
-    statuses = [status for status in map(observed.status, view.workers) if status is not None and status.hardware]
+    statuses = [status for status in observed.statuses(view.workers) if status.hardware]
     for status in statuses:
         known = cluster_state.hardware or (statuses[0].hardware,)
         if status.hardware not in known and len(known) < HARDWARE_KINDS_KEPT:

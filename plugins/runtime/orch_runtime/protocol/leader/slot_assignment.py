@@ -36,7 +36,7 @@ from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, 
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.timeouts import scaled
-from orch_runtime.messages.status import AgentProgress, Offer, ProcessState
+from orch_runtime.messages.status import AgentProgress, AgentStatus, Offer, ProcessState
 from orch_runtime.protocol.leader.bad_hosts import Capacity, is_set_aside, machine_of, set_aside
 from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 from orch_runtime.protocol.leader.main_worker import restarts_for_end
@@ -56,17 +56,14 @@ def assign(
     finished their training loops.
     """
     offers = _offers(cluster_state, observed, now)
-    if (
-        not (offers or cluster_state.assignments)
-        or cluster_state.finished is not None
-        or cluster_state.failure is not None
-    ):
+    is_over = cluster_state.finished is not None or cluster_state.failure is not None
+    if is_over or not (offers or cluster_state.assignments):
         return cluster_state, None
     held = dict(cluster_state.assignment_of)
     slots_by_id = cluster_state.slots_by_id
     waiting, load = _waiting(cluster_state, offers, observed, now)
     for slot in cluster_state.wanted_slot_set.difference(waiting):
-        if (incarnation := _allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
+        if (incarnation := allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
             held[slot] = Assignment(slot, held[slot].agent, incarnation)
     chosen = _distribute(waiting, cluster_state.wanted_slots, held, offers, load)
     check_at = _next_loss(observed, now)
@@ -74,14 +71,14 @@ def assign(
         is_urgent = trained or cluster_state.main_awaited_at is not None or _has_main_failed(cluster_state)
         until = now if is_urgent else _main_waits_until(held, observed, now)
         if now < until:
-            check_at = min(until, math.inf if check_at is None else check_at)
+            check_at = min(until, check_at)
         else:
             cluster_state, agent = _make_room(cluster_state, held, offers, wall)
             chosen |= {} if agent is None else {MAIN: agent}
     for slot, agent in chosen.items():
         newest = slots_by_id.get(slot)
         skipped = held[slot].life if slot in held else 0
-        held[slot] = Assignment(slot, agent, max(_incarnation(newest), skipped) + 1)
+        held[slot] = Assignment(slot, agent, max(newest_incarnation(newest), skipped) + 1)
     if held != cluster_state.assignment_of:
         events = [_assigned(held[slot], observed, wall) for slot in chosen]
         cluster_state = replace(
@@ -335,6 +332,12 @@ def capacity(cluster_state: ClusterState, observed: Observed, now: float) -> Cap
     return Capacity(load, free, len(waiting))
 
 
+def reporting_agents(observed: Observed, now: float) -> dict[AgentId, AgentStatus]:
+    """Return the status of each agent that has reported to this leader recently enough not to be lost."""
+    agents = observed.agents.items()
+    return {agent: received.status for agent, received in agents if now - received.at <= LOST_S + observed.slack_s}
+
+
 def conflict(cluster_state: ClusterState, agent: AgentId, slots: Collection[SlotId]) -> Assignment | None:
     """Return the first assignment that gives one of `slots` to an agent other than `agent`, or None."""
     return next((a for a in cluster_state.assignments if a.place in slots and a.agent != agent), None)
@@ -389,11 +392,8 @@ def _lost_at(agent: AgentId, observed: Observed) -> float:
     That is LOST_S seconds after its last status or after the start of the leader's term, whichever is later.
     """
     received = observed.agents.get(agent)
-    return (
-        max(received.at if received is not None else observed.leading_since, observed.leading_since)
-        + LOST_S
-        + observed.slack_s
-    )
+    since = observed.leading_since if received is None else max(received.at, observed.leading_since)
+    return since + LOST_S + observed.slack_s
 
 
 def _mark_lost(slot: Slot) -> Slot:
@@ -411,13 +411,14 @@ def _assigned(assignment: Assignment, observed: Observed, wall: float) -> Event:
     )
 
 
-def _incarnation(newest: Slot | None) -> int:
+def newest_incarnation(newest: Slot | None) -> int:
+    """Return the number of a slot's newest process, such as 2 for worker `w1.2`, or 0 if there has been none."""
     return 0 if newest is None else slot_and_incarnation(newest.worker)[1]
 
 
-def _allowed_incarnation(newest: Slot | None) -> int:
+def allowed_incarnation(newest: Slot | None) -> int:
     """Return the number of the process that an agent may run in one of its slots, such as 2 for worker `w1.2`."""
-    return _incarnation(newest) + (newest is None or newest.state is IncarnationState.GONE)
+    return newest_incarnation(newest) + (newest is None or newest.state is IncarnationState.GONE)
 
 
 def _offers(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[AgentId, Offer]:
@@ -445,7 +446,7 @@ def _last_sign_at(worker: WorkerId, agent: AgentId, observed: Observed) -> float
     return max([*signs, *([min(observed.host_reported_at(its_agent), its_agent.at + STALL_S)] if its_agent else [])])
 
 
-def _next_loss(observed: Observed, now: float) -> float | None:
+def _next_loss(observed: Observed, now: float) -> float:
     offering = [agent for agent, received in observed.agents.items() if received.status.offer is not None]
     losses = [_lost_at(agent, observed) + TICK_S for agent in offering]
-    return min((at for at in losses if at > now), default=None)
+    return min((at for at in losses if at > now), default=math.inf)

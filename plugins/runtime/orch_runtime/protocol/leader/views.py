@@ -56,7 +56,7 @@ from orch_core.contracts.job import UNHEARD, JobStatus
 from orch_core.timeouts import scaled
 from orch_runtime.messages.status import Phase, WorkerStatus
 from orch_runtime.protocol.leader import blocked_ports, handover, main_worker
-from orch_runtime.protocol.leader.admission import is_regular, joiners, need_pause, ready
+from orch_runtime.protocol.leader.admission import joiners, need_pause, ready
 from orch_runtime.protocol.leader.failure_detector import (
     STALE_S,
     BrokenLinks,
@@ -69,6 +69,7 @@ from orch_runtime.protocol.leader.failure_detector import (
     death_of,
     doubtful_until,
     holds_state,
+    is_regular,
     is_stale,
     leaves,
     reached,
@@ -102,36 +103,31 @@ def next_view(
     """Install a new view if the membership must change. Return the cluster state and when to check again."""
     view = cluster_state.view
     waiting = ready(cluster_state, observed)
+    stopped = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
     if view is None:
         if cluster_state.stop:
-            how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
-            return replace(cluster_state, status=how), None
+            return replace(cluster_state, status=stopped), None
         return _begin(cluster_state, waiting, observed, now, wall)
     cluster_state = blocked_ports.report(cluster_state, view.worker_set, observed, now, wall)
     change = _removals(cluster_state, view, observed, now)
     stay = [m for m in view.members if m.worker not in change.out]
     if not stay and cluster_state.stop:
-        how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
-        return replace(cluster_state, status=how), None
+        return replace(cluster_state, status=stopped), None
     lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
     if (change.restart or lacking) and (back := _departing_holders(cluster_state, view, observed)):
         stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
-        reason = (
-            cluster_state.rollbacks[-1].reason
-            if cluster_state.is_rolling_back
-            else _restart_reason(cluster_state, view)
-        )
-        return _start(cluster_state, waiting, observed, now, wall, reason)
+        return _start(cluster_state, waiting, observed, now, wall, _restart_reason(cluster_state, view))
     new: list[ViewMember] = []
     if waiting:
         room = len(cluster_state.wanted_slots) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
         new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
     awaited = [] if change.restart else need_pause(cluster_state, observed, stay, new)
-    pauses_soon = bool(awaited) and is_regular(observed.status(m.worker) for m in stay)
+    pauses_soon = bool(awaited) and is_regular(observed.statuses(m.worker for m in stay))
     # If the pause is near, all join in one view, so that training pauses only once.
-    new = [] if pauses_soon else _without(new, awaited)
+    postponed = {*(new if pauses_soon else awaited)}
+    new = [member for member in new if member not in postponed]
     reasons = list(change.out.values())
     cause = change.cause
     if cause is None and (new or bool(awaited) != view.awaits_joiner) and cluster_state.formed == view.number:
@@ -148,7 +144,6 @@ def next_view(
     if not reasons:
         reasons.append(f"{', '.join(change.leaving)} leaves as soon as others have taken over what only it has")
     members = (*stay, *new)
-    joined = len(new)
     reason = _listed(reasons, "; ", LISTED_LIMIT)
     nobody_found_one = view.fresh and not view.rereads and cluster_state.formed != view.number
     # the last member may have saved a checkpoint
@@ -157,7 +152,7 @@ def next_view(
     cluster_state = install(
         *(cluster_state, members, cause, reason, observed, wall),
         fresh=change.restart,
-        joined=joined,
+        joined=len(new),
         rereads=rereads,
         leaving=change.leaving,
         awaits_joiner=bool(awaited),
@@ -173,11 +168,6 @@ def next_view(
             wall, EventKind.LOST, f"{gone}: all workers {then}", cause="optimizer-state"
         )
     return cluster_state, change.again
-
-
-def _without(members: Sequence[ViewMember], others: Sequence[ViewMember]) -> list[ViewMember]:
-    omitted = {member.worker for member in others}
-    return [member for member in members if member.worker not in omitted]
 
 
 def _listed(parts: Sequence[str], separator: str, limit: int) -> str:
@@ -198,9 +188,7 @@ def _begin(
             return cluster_state, until
     ready = blocked_ports.connected(ready, observed)
     cluster_state = blocked_ports.report(cluster_state, {m.worker for m in ready}, observed, now, wall)
-    begins = max(
-        (training_point_of(observed.workers[m.worker].status) for m in ready), default=TrainingPoint(Step(0), 0)
-    )
+    begins = max(map(training_point_of, observed.statuses(m.worker for m in ready)), default=TrainingPoint(Step(0), 0))
     if not begins.step:
         return _start(cluster_state, ready, observed, now, wall, "the first view")
     reason = f"the first view, which continues from a checkpoint with step {begins.global_step}"
@@ -236,7 +224,9 @@ def _departing_holders(cluster_state: ClusterState, view: View, observed: Observ
 
 
 def _restart_reason(cluster_state: ClusterState, view: View) -> str:
-    """Return the text that explains a restart to the user: all members of `view` had either left or died."""
+    """Return the text that explains a restart to the user: a rollback, or all members of `view` had left or died."""
+    if cluster_state.is_rolling_back:
+        return cluster_state.rollbacks[-1].reason
     left = {event.worker for event in cluster_state.events if event.kind in (EventKind.EXITED, EventKind.REMOVED)}
     return "all workers had left" if left >= view.worker_set else "all workers had died"
 
@@ -257,13 +247,11 @@ def _start(
     expected = max(
         cluster_state.job.min_workers, len(cluster_state.wanted_slots) - without_device(cluster_state, observed, now)
     )
-    if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
-        observed.workers[m.worker].status.applied is None for m in ready
-    ):
+    statuses = observed.statuses(member.worker for member in ready)
+    if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(status.applied is None for status in statuses):
         if len(ready) < expected:
             report_at = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
             return (cluster_state, report_at) if now < report_at else (_waiting_for_all(cluster_state, wall), None)
-        statuses = [observed.workers[m.worker].status for m in ready]
         read_error = next((status.unread for status in statuses if status.unread), "")
         read_error = read_error or "".join(f"{name} is gone" for name in cluster_state.named_checkpoints[-1:])
         if read_error or (cluster_state.job.resume and not cluster_state.job.auto_resume):
@@ -271,7 +259,6 @@ def _start(
             return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
     if len(ready) < expected:
         patience = _last_arrival_at(ready, cluster_state, observed) + START_PATIENCE_S
-        statuses = [observed.workers[m.worker].status for m in ready]
         if cluster_state.checkpoints and all(s.applied is None or s.read_older for s in statuses):
             patience += NEWEST_PATIENCE_S
         if any(status.blocks is not None for status in statuses) and _lacks_holder(cluster_state, ready):
@@ -281,8 +268,7 @@ def _start(
             patience += HOLDERS_PATIENCE_S
         if now < patience or workers_in(m.worker for m in ready) < cluster_state.job.min_workers:
             return cluster_state, patience if now < patience else None
-    first = cluster_state.view is None
-    cause = Cause.START if first else Cause.RESTART
+    cause = Cause.START if cluster_state.view is None else Cause.RESTART
     members = tuple(ready[: len(cluster_state.wanted_slots)])
     has_state = any(observed.workers[m.worker].status.applied is not None for m in members)
     return install(cluster_state, members, cause, reason, observed, wall, fresh=True, rereads=has_state), None
@@ -369,7 +355,7 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
     spared_until = silence_judged_at(view, silent_from, now)
     silent = [w for w, at in silent_from.items() if now >= at and spared_until is None]
     # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
-    reported_in_view = {w for w in living if (s := observed.status(w)) and s.view == view.number}
+    reported_in_view = {status.worker for status in observed.statuses(living) if status.view == view.number}
     unheard = set(living) - reported_in_view if restarting else set()
     kept_silent = set(silent) if restart or not survivors - set(silent) else set()
     for worker in silent:
@@ -415,11 +401,11 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
         held_up = [worker for worker in held_up if worker not in servers or worker not in retained]
     if not {*held_up} <= {*view.leaving}:
         cause = cause or Cause.LEAVE  # the next view tells the others what to take over
-    check_at = min((at for w, at in silent_from.items() if w not in out and now < at), default=None)
-    check_at = min((t for t in (check_at, judged_at, *hand_over_until) if t is not None), default=None)
+    check_times = [judged_at, *hand_over_until, *(at for w, at in silent_from.items() if w not in out and now < at)]
     if cause is None:
         cause, blameless = _blameless(cluster_state, view, observed, now, accused=judged_at is not None)
-        check_at = min((t for t in (check_at, blameless) if t is not None), default=None)
+        check_times.append(blameless)
+    check_at = min((at for at in check_times if at is not None), default=None)
     return _Change(out, cause, restart and cause is not None, check_at, tuple(held_up))
 
 
@@ -444,8 +430,7 @@ def _hands_over_until(
     received = observed.workers[worker]
     if not received.status.has_shard_state:
         return None
-    statuses = (status for member in present if (status := observed.status(member)))
-    trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
+    trains = any(status.phase is Phase.TRAINING and not status.paused for status in observed.statuses(present))
     staying = [member for member in present if member != worker and not leaves(member, cluster_state, observed)]
     awaits_successor = _has_successor(worker, cluster_state) and not all(
         _has_successor(w, cluster_state) for w in present
@@ -465,7 +450,7 @@ def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
 
     A worker qualifies if it is at most one step behind the worker in `holders` that has completed the most steps.
     """
-    applied = {w: s.applied for w in holders if (s := observed.status(w)) and s.applied is not None}
+    applied = {status.worker: status.applied for status in observed.statuses(holders) if status.applied is not None}
     furthest = max(applied.values(), default=0)
     return {w for w, step in applied.items() if step >= furthest - 1}
 
@@ -550,13 +535,8 @@ def _blameless(
     * Only one end of the link has reported. If a link fails in one direction, the end that reports first sees only a
       connection reset, and the other end knows the cause.
     """
-    since = [
-        received.broken_since
-        for w in view.workers
-        if (received := observed.workers.get(w))
-        and received.status.broken == view.number
-        and received.broken_since is not None
-    ]
+    heard = filter(None, map(observed.workers.get, view.workers))
+    since = [one.broken_since for one in heard if one.status.broken == view.number and one.broken_since is not None]
     if not since:
         return None, None
     in_a_row = 0
@@ -573,7 +553,7 @@ def _blameless(
 
 def _unheard_ends(view: View, observed: Observed) -> set[WorkerId]:
     """Return the members whose peers report a broken link to them, but that have not reported a failure themselves."""
-    statuses = {w: s for w in view.workers if (s := observed.status(w)) and s.view == view.number}
+    statuses = {status.worker: status for status in observed.statuses(view.workers) if status.view == view.number}
     named = {peer for s in statuses.values() if s.broken == view.number for peer in s.broken_peers}
     return {w for w in named & statuses.keys() if statuses[w].broken != view.number}
 
@@ -636,20 +616,19 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     view = cluster_state.view
     if view is None or cluster_state.formed == view.number:
         return cluster_state
-    statuses = {w: observed.status(w) for w in view.workers}
+    opened = {status.worker: status for status in observed.statuses(view.workers) if status.opened == view.number}
     first = view.number == 1 and bool(view.origin)
-    if not first and not any(s is not None and s.opened == view.number for s in statuses.values()):
+    if not first and not any(opened):
         return cluster_state  # a leaving worker waits until a member has reported that it holds the state
     were_formed = {*cluster_state.formed_members}
     for worker in view.workers:
-        status = statuses[worker]
-        reported = status is not None and status.opened == view.number
+        reported = worker in opened
         if not (first or reported or (not view.fresh and worker in were_formed)):
             return cluster_state
     lost = 0
     point = TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.may_have_lost_steps:
-        begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
+        begins = min(map(_begins, opened.values()))
         lost = max(0, point.global_step - begins.global_step)
         point = begins
     is_rollback = cluster_state.is_rolling_back  # which has its own event

@@ -25,7 +25,7 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId, slot_and_incarnation, worker_order
-from orch_runtime.messages.status import Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.messages.status import Phase, ProcessReport, ProcessState
 from orch_runtime.protocol.exit_codes import cause_of
 from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.leader.failure_detector import Observed, death_of, end_of, leaves, reached
@@ -326,18 +326,11 @@ def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState
 
 def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
     members = _members(cluster_state)
-    return tuple(
-        _updated_slot(p, cluster_state, members, observed.status(p.worker), observed) for p in cluster_state.places
-    )
+    return tuple(_updated_slot(slot, cluster_state, members, observed) for slot in cluster_state.places)
 
 
-def _updated_slot(
-    slot: Slot,
-    cluster_state: ClusterState,
-    members: frozenset[WorkerId],
-    status: WorkerStatus | None,
-    observed: Observed,
-) -> Slot:
+def _updated_slot(slot: Slot, cluster_state: ClusterState, members: frozenset[WorkerId], observed: Observed) -> Slot:
+    status = observed.status(slot.worker)
     reported = observed.report(slot.worker)
     host, address = (status.host, status.address) if status else (slot.host, slot.address)
     if reported and cluster_state.assignments:
