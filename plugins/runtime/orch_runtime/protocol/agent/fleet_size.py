@@ -110,7 +110,7 @@ def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float,
     agents to keep in reserve.
     """
     coming = [agent for agent in agents if agent.is_coming(now)]
-    spare = len(coming) + sum(agent.is_here(now) for agent in agents) - -(-wanted // room) - spares
+    spare = len(coming) + sum(agent.is_here(now) for agent in agents) - needed_agents(wanted, room) - spares
     if spare <= 0:
         return FleetRequest(start=-spare)
     waiting = sorted((agent for agent in coming if agent.is_pending), key=lambda agent: -agent.since)

@@ -90,12 +90,11 @@ class Shutdown:
             return False, False
         trains = cluster_state is not None and cluster_state.view is not None
         is_new_outage = self._without_coordinators_since is None
-        since = self._without_coordinators_since = now if is_new_outage else self._without_coordinators_since
-        assert since is not None
-        has_finished = self._end.result is not None or (
-            cluster_state is not None and cluster_state.finished is not None
-        )
-        fails = self.own is None and not has_finished and (not trains or now - since >= COORDINATORLESS_S)
+        if self._without_coordinators_since is None:
+            self._without_coordinators_since = now
+        is_overdue = now - self._without_coordinators_since >= COORDINATORLESS_S
+        finished = self._end.result or (None if cluster_state is None else cluster_state.finished)
+        fails = self.own is None and finished is None and (not trains or is_overdue)
         return is_new_outage and trains, fails
 
     def watch_workers(
@@ -214,10 +213,8 @@ class Shutdown:
         if self._ends_alone:
             self.failures += [] if self._last_failure is None else [self._last_failure]
             return True
-        if (cluster_state is not None and cluster_state.status.final) or self.intent(cluster_state, now) in (
-            Intent.END,
-            Intent.KILL,
-        ):
+        is_final = cluster_state is not None and cluster_state.status.final
+        if is_final or self.intent(cluster_state, now) in (Intent.END, Intent.KILL):
             return True
         asked = self.is_asked or (cluster_state is not None and bool(cluster_state.stop))
         trained = cluster_state is not None and cluster_state.view is not None

@@ -52,7 +52,7 @@ from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended, in_local_rank
 from orch_runtime.protocol.leader import bad_hosts, replacement_limit, setup_failures
-from orch_runtime.protocol.leader.slot_assignment import is_superseded
+from orch_runtime.protocol.leader.slot_assignment import allowed_incarnation, is_superseded, newest_incarnation
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
 
@@ -322,7 +322,8 @@ def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, no
         process = replace(process, joined=joined, steps=max(process.steps, step - joined))
     if not process.left and _has_left(process.worker, cluster_state):
         process = replace(process, left=True)
-    if process.doomed_at is None and not process.ended and _is_gone(process.worker, cluster_state):
+    is_doomed = process.worker in cluster_state.dead_set or _is_gone(process.worker, cluster_state)
+    if is_doomed and process.doomed_at is None and not process.ended:
         process = replace(process, doomed_at=now)
     return process
 
@@ -357,13 +358,10 @@ def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
 
 
 def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    """Return whether the cluster state's record of the worker's slot shows that it has ended or been replaced."""
     slot, incarnation = slot_and_incarnation(worker)
     newest = cluster_state.slots_by_id.get(slot)
-    if newest is not None and slot_and_incarnation(newest.worker)[1] > incarnation:
-        return True
-    return worker in cluster_state.dead_set or (
-        newest is not None and newest.worker == worker and newest.state is IncarnationState.GONE
-    )
+    return newest is not None and incarnation < allowed_incarnation(newest)
 
 
 def _stopped_early(cluster_state: ClusterState | None, intent: Intent) -> bool:
@@ -415,30 +413,30 @@ def _reconcile_slot(
 ) -> Reconciliation:
     if any(p.alive for p in incarnations):
         return Reconciliation()
-    incarnation = _next_incarnation(slot, incarnations, cluster_state)
+    listed = newest_incarnation(None if cluster_state is None else cluster_state.slots_by_id.get(slot))
+    incarnation = max([listed, *(slot_and_incarnation(p.worker)[1] for p in incarnations)]) + 1
     if cluster_state is not None:
         incarnations = [p for p in incarnations if p.generation == cluster_state.generation]
         if cluster_state.is_trying_update and any(p.exit_code != EVICTED for p in incarnations):
             return Reconciliation()
     last = incarnations[-1] if incarnations else None
     earliest = float("-inf")
-    if cluster_state is not None and last is not None and (delay_s := replacement_limit.delay_s(cluster_state, slot)):
-        earliest = (last.exited_at or now) + delay_s
-    if (
-        cluster_state is not None
-        and last is not None
-        and (last.is_tolerated or setup_failures.is_recorded(cluster_state, last.worker))
-    ):
-        earliest = (last.exited_at or now) + setup_failures.delay_s(cluster_state, slot)
-        last = None
+    if cluster_state is not None and last is not None:
+        exited_at = last.exited_at or now
+        if last.is_tolerated or setup_failures.is_recorded(cluster_state, last.worker):
+            earliest = exited_at + setup_failures.delay_s(cluster_state, slot)
+            last = None
+        elif delay_s := replacement_limit.delay_s(cluster_state, slot):
+            earliest = exited_at + delay_s
     if last is not None and (last.failed or last.setup_failure) and is_failure(last.exit_code):
         return Reconciliation()  # the leader judges the failure
     if (cluster_state is not None and cluster_state.finished is not None) or leaderless_end(incarnations).result:
         return Reconciliation()
     if last is not None and last.leaderless.gave_up and (heard_at is None or heard_at < (last.exited_at or now)):
         return Reconciliation()
+    keeps_running = intent is Intent.RUN and not (cluster_state is not None and cluster_state.stop)
     if last is not None and last.exit_code == 0 and not last.left:
-        return _exit_zero(last, cluster_state, intent, now, heard_at)
+        return _exit_zero(last, now, heard_at) if keeps_running else Reconciliation()
     unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
     if last is not None and last.exit_code == 0 and unheard:
         return Reconciliation()  # training may have finished, and the cluster state that shows it may not be here yet
@@ -447,7 +445,7 @@ def _reconcile_slot(
     used = _used_restarts(incarnations, now)
     if last is not None and used > spec.max_restarts:
         return Reconciliation(failure=_restart_limit_failure(last, spec))
-    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
+    if not keeps_running:
         return Reconciliation()
     due = max(earliest, _next_start_at(incarnations))
     if now < due:
@@ -470,11 +468,7 @@ def _superseded(process: Process, cluster_state: ClusterState | None) -> Reconci
     return Reconciliation((Kill(process.pid),))
 
 
-def _exit_zero(
-    last: Process, cluster_state: ClusterState | None, intent: Intent, now: float, heard_at: float | None
-) -> Reconciliation:
-    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
-        return Reconciliation()
+def _exit_zero(last: Process, now: float, heard_at: float | None) -> Reconciliation:
     assert last.exited_at is not None
     due = last.exited_at + EXPLAIN_S
     if heard_at is None or heard_at < due:  # only a leader can explain the exit, so check again after its next message
@@ -522,13 +516,6 @@ def _next_start_at(incarnations: Sequence[Process]) -> float:
     return incarnations[-1].exited_at + min(FIRST_DELAY_S * 2.0 ** min(in_a_row - 2, 16), LONGEST_DELAY_S)
 
 
-def _next_incarnation(slot: SlotId, incarnations: Sequence[Process], cluster_state: ClusterState | None) -> int:
-    known = [slot_and_incarnation(p.worker)[1] for p in incarnations]
-    if cluster_state is not None and slot in cluster_state.slots_by_id:
-        known.append(slot_and_incarnation(cluster_state.slots_by_id[slot].worker)[1])
-    return max(known, default=0) + 1
-
-
 def _stop_if_unwanted(
     process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float
 ) -> Reconciliation:
@@ -544,12 +531,7 @@ def _stop_if_unwanted(
         slot = cluster_state.slot_of.get(process.worker)
         must_leave = cluster_state.must_leave(process.worker)
         member = slot is not None and slot.state not in (IncarnationState.STARTING, IncarnationState.READY)
-    if not must_leave or member:
-        return Reconciliation()
-    if process.asked_at is None:
-        return Reconciliation((Signal(process.pid, signal.SIGTERM),), next_look=now + TERM_S)
-    due = process.asked_at + TERM_S
-    return Reconciliation(next_look=due) if now < due else Reconciliation((Kill(process.pid),), next_look=now + TERM_S)
+    return _terminate_all([process] if must_leave and not member else [], now)
 
 
 def _kill_if_gone(process: Process, now: float) -> Reconciliation:
@@ -568,17 +550,10 @@ def processes_to_report(processes: tuple[Process, ...], cluster_state: ClusterSt
     new leader learns of it too. The newest process of each slot is always included, so that a single report shows
     whether the whole job has ended.
     """
-    newest: dict[SlotId, int] = {}
-    for process in processes:
-        slot, incarnation = slot_and_incarnation(process.worker)
-        newest[slot] = max(newest.get(slot, 0), incarnation)
+    newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
 
     def gone(worker: WorkerId) -> bool:
-        slot, incarnation = slot_and_incarnation(worker)
-        if cluster_state is None or (known := cluster_state.slots_by_id.get(slot)) is None:
-            return False
-        is_replaced = slot_and_incarnation(known.worker)[1] > incarnation
-        return is_replaced or (known.worker == worker and known.state is IncarnationState.GONE)
+        return cluster_state is not None and _is_gone(worker, cluster_state)
 
     def is_needed(process: Process) -> bool:
         slot, incarnation = slot_and_incarnation(process.worker)

@@ -59,14 +59,10 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None, agree
     older = _spread(before, newest, rule.older)
     while older and free is not None and free < sum(checkpoint.size for checkpoint in (*older, *newest)):
         free += older.pop(0).size
-    needed = [
-        checkpoint
-        for checkpoint in (next(resume_candidates(reversed(found)), None), best(found, rule.best))
-        if checkpoint is not None
-    ]
-    if agreed_at is not None:
-        agreed = [checkpoint for checkpoint in found if checkpoint.step <= agreed_at]
-        needed += filter(None, (next(resume_candidates(reversed(agreed)), None), best(agreed, rule.best)))
+    agreed = [checkpoint for checkpoint in found if agreed_at is not None and checkpoint.step <= agreed_at]
+    needed: list[Checkpoint] = []
+    for among in (found, agreed):
+        needed += filter(None, (next(resume_candidates(reversed(among)), None), best(among, rule.best)))
     spare = (*non_finite, *older, *_before_reported(found), *newest)
     return Kept(_unique(needed), _unique(checkpoint for checkpoint in spare if checkpoint not in needed))
 

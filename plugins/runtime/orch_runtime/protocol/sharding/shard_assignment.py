@@ -186,12 +186,8 @@ def _longest(assignment: ShardAssignment, costs: Sequence[int]) -> int:
 
 
 def _ranges(counts: Sequence[int]) -> ShardAssignment:
-    assignment = []
-    at = 0
-    for count in counts:
-        assignment.append(tuple(Shard(v) for v in range(at, at + count)))
-        at += count
-    return tuple(assignment)
+    starts = accumulate(counts, initial=0)
+    return tuple(tuple(map(Shard, range(at, at + count))) for at, count in zip(starts, counts, strict=False))
 
 
 def reassign_open_step(

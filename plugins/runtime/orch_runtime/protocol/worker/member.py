@@ -119,6 +119,9 @@ class MemberState(Enum):
     ENDED = auto()  # the worker ignores all further events
 
 
+_OPENING = (MemberState.CATCHING_UP, MemberState.CLOSING, MemberState.GREETING)
+
+
 @dataclass(slots=True)
 class Member:
     """The state machine that takes one worker from view to view.
@@ -199,10 +202,7 @@ class Member:
     @property
     def deadline(self) -> float | None:
         """The time of the next timeout, if any. The caller must then pass :class:`Tick` to :meth:`handle`."""
-        if (
-            self._state not in (MemberState.CATCHING_UP, MemberState.CLOSING, MemberState.GREETING, MemberState.OPEN)
-            or self.is_left_out
-        ):
+        if self._state not in (*_OPENING, MemberState.OPEN) or self.is_left_out:
             return None
         return min(
             (at for at in (self._links.due_at, self._catching_until, self._witnesses_at) if at is not None),
@@ -233,11 +233,8 @@ class Member:
                 return self._on_introduction(introduction, now)
             case HellosReceived() | HellosDelivered() | LinkAccepted() | LinkUnanswered() | LinkOpened() | LinkWanted():
                 is_current = self._hellos is not None and event.view == self.saw
-                return (
-                    self._on_link(event, now)
-                    if is_current and self._state not in (MemberState.BROKEN, MemberState.LEAVING)
-                    else []
-                )
+                has_links = self._state not in (MemberState.BROKEN, MemberState.LEAVING)
+                return self._on_link(event, now) if is_current and has_links else []
             case LinkBroken(number, peer, silent):
                 return self._break(number, peer, silent=silent)
             case StateHeld(number):
@@ -259,8 +256,7 @@ class Member:
             case Leave():
                 self.leaving = True
                 if self.view is None:
-                    self._state = MemberState.ENDED
-                    return [Exit(EVICTED, f"{self.me} was asked to leave before it had joined")]
+                    return self._exit(EVICTED, f"{self.me} was asked to leave before it had joined")
                 return [SendStatus()]
             case GoAlone():
                 # without a store, others must take over its state
@@ -372,13 +368,10 @@ class Member:
         if self._left_out is None:
             return []
         if not self.leaving:
-            self._state = MemberState.ENDED
-            why = f"{self.me} is not in view {self._left_out.number}: {self._left_out.reason}"
-            return [Exit(EVICTED, why)]
+            return self._exit(EVICTED, f"{self.me} is not in view {self._left_out.number}: {self._left_out.reason}")
         if self._formed < self._left_out.number:
             return []
-        self._state = MemberState.ENDED
-        return [Exit(0, f"{self.me} has left: view {self._left_out.number} is formed")]
+        return self._exit(0, f"{self.me} has left: view {self._left_out.number} is formed")
 
     def _greet(self, position: Position, now: float) -> list[Effect]:
         if self._state is MemberState.LEAVING:
@@ -450,11 +443,7 @@ class Member:
 
     def _on_introduction(self, theirs: Introduction, now: float) -> list[Effect]:
         effects = self._on_view(theirs.view, now)
-        if self._hellos is None or self._state not in (
-            MemberState.CATCHING_UP,
-            MemberState.CLOSING,
-            MemberState.GREETING,
-        ):
+        if self._hellos is None or self._state not in _OPENING:
             return effects
         if theirs.view.number != self.saw or theirs.sender not in self.tree.neighbours(self.me):
             return effects

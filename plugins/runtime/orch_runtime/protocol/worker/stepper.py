@@ -133,15 +133,13 @@ class Stepper:
             )
         subtrees = maximal(self.work.computed, self.shards)
         partials = tuple(tuple(Shard(shard) for shard in range(subtree.lo, subtree.hi)) for subtree in subtrees)
-        shard_state = self.share.shards
-        promised = self.work.ahead
         return Position(
             applied=self.loop.applied,
             partials=partials,
             computing=self.work.computing,
-            shard_state=shard_state,
+            shard_state=self.share.shards,
             cost=self.work.cost,
-            promised=promised,
+            promised=self.work.ahead,
             shards=self.shards,
             ended_in=self.last_step.ended_in,
             summed_in=self.work.summed_in,
@@ -384,7 +382,7 @@ class Stepper:
         Args:
             step: The step that begins with the received state.
             stateful: Whether the sync strategy keeps state for each shard.
-            over: The reason why training has ended, or an empty string if more steps follow.
+            end_reason: The reason why training has ended, or an empty string if more steps follow.
             resharding: The request that has set the number of shards of `step`.
             ended_in: The view in which the previous step ended.
         """
