@@ -2,7 +2,8 @@
 
 import pytest
 
-from orch_runtime.worker.variables.object_changes import Saved
+from orch_runtime.worker.variables.object_changes import Saved, Snapshot
+from orch_runtime.worker.variables.script_variables import ScriptObjects
 
 
 def shrunk():
@@ -36,3 +37,15 @@ def test_a_change_that_keeps_the_length_is_found_and_undone(value, change):
     assert not saved.is_intact
     saved.restore()
     assert (changed, saved.is_intact) == (value, True)
+
+
+def test_objects_that_were_appended_to_a_list_can_be_removed_and_put_back():
+    first, second = object(), object()
+    objects = ScriptObjects({"script": {"kept": (kept := [first])}})
+    before = Snapshot(objects)
+    kept.append(second)
+    after = Snapshot(objects)
+    before.restore(before.changes())
+    assert kept == [first]
+    after.restore(after.changes())
+    assert kept == [first, second]

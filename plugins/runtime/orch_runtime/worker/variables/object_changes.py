@@ -243,8 +243,19 @@ class Snapshot:
                 continue
             if path in self._saved:
                 self._saved[path].restore()
+            elif entry.kind is Kind.OBJECT and isinstance(entry.value, list):
+                self._restore_items(path, entry)
             table.rebind(path, entry.value)
             table.entries[path] = entry
+
+    def _restore_items(self, path: Path, entry: Entry) -> None:
+        """Give a list of objects its earlier items, of which the listing has an entry each."""
+        length = int(entry.detail.rpartition(" ")[2])
+        items = [self.table.entries.get((*path, (index,))) for index in range(length)]
+        if all(items):
+            entry.value[:] = [item.value for item in items if item]
+        else:  # items such as functions have no entry
+            del entry.value[length:]
 
 
 def change_to(entry: Entry) -> tuple[str, Any]:
