@@ -172,11 +172,11 @@ def test_a_crash_after_the_scripts_last_checkpoint_adds_no_step(tmp_path):
 
 
 @THOROUGH
-def test_a_best_checkpoint_that_is_gone_is_named(tmp_path):
+def test_a_training_that_cannot_end_with_its_best_checkpoint_fails(tmp_path):
     script = TRAINER, "chain", "best", "worst"
     train(tmp_path, *AUTOSAVE, *script, STEPS_ALLOWED="7")
     shutil.rmtree(tmp_path / "output")
-    assert "WARNING: the best checkpoint, output/checkpoint-5, is gone" in train(tmp_path, *AUTOSAVE, *script)
+    assert "the best checkpoint, output/checkpoint-5, is gone, so" in train(tmp_path, *AUTOSAVE, *script, code=2)
 
 
 @pytest.mark.parametrize(

@@ -238,8 +238,13 @@ class SavedLoop:
             if has_best and metadata.epoch != FINISHED:
                 trainer._load_best_model()
         if self._lost_best.endswith(f"-{trainer.state.best_global_step}") and (metadata is None or metadata.lost_best):
-            ends = ", so train() ends with the last model instead" * trainer.args.load_best_model_at_end
-            self._autosave.warn(f"the best checkpoint, {self._lost_best}, is gone{ends}")
+            gone = f"the best checkpoint, {self._lost_best}, is gone"
+            if trainer.args.load_best_model_at_end:
+                self._autosave.refuse(
+                    f"{gone}, so train() cannot end with that model; the last one is saved in {self._autosave.path}. "
+                    "Keep output_dir on storage that outlives a job"
+                )
+            self._autosave.warn(gone)
         limit = trainer.args.save_total_limit if metadata is None else None
         with replaced(trainer, _load_best_model=lambda: None), replaced(trainer.args, save_total_limit=limit):
             return plain(*args, **options)
