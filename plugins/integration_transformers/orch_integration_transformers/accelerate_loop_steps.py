@@ -4,6 +4,7 @@ import copy
 import sys
 import weakref
 from collections.abc import Callable, Generator, Hashable, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from types import FrameType
@@ -228,12 +229,8 @@ class CustomLoops:
         assert reader.loop is not None
         epoch = self._run.epoch
         known = [id(first_loader) for first_loader in self._first_loaders]
-        if self._read == (loader, reader.loop, epoch):
-            problem = SECOND_PASS.format(line=reader.loop.lineno)
-            if (is_shuffled := _is_shuffled(loader)) is None:
-                self.training.session.warn(f"if its sampler shuffles, {problem}")
-            elif is_shuffled:
-                self.training.session.refuse(problem)
+        if self._read == (loader, reader.loop, epoch) and _is_shuffled(loader):
+            self.training.session.refuse(SECOND_PASS.format(line=reader.loop.lineno))
         self._read = loader, reader.loop, epoch
         if not self.epochs.are_counted:
             self._order["first"] = 0
@@ -354,15 +351,13 @@ def _is_from_accelerate(value: object) -> bool:
     return type(value).__module__.partition(".")[0] == "accelerate"
 
 
-def _is_shuffled(loader: Any) -> bool | None:
-    """Return whether the passes over `loader` have different orders, or None if its sampler cannot be copied to try."""
+def _is_shuffled(loader: Any) -> bool:
+    """Return whether the passes over `loader` have different orders."""
     if isinstance(loader.dataset, IterableDataset):
         return False
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
-    try:
+    with suppress(Exception):  # it may hold a lock. If trying the original changes its order, the job ends anyway
         sampler = copy.deepcopy(sampler, {id(loader.dataset): loader.dataset})
-    except Exception:  # noqa: BLE001 - it may hold an open file or a lock, which raise errors of their own
-        return None
     orders = set()
     with Generators.now():
         for number in range(COMPARED_ORDERS):

@@ -81,7 +81,7 @@ class ScriptEpochs:
         self._lacks_state = False  # this worker has joined, and installs the state only with its first pass
         self._empty_loops = 0
         self._exit: LineEvents | None = None  # of a `while` loop
-        self._skipped: tuple[Snapshot, list[int]] | None = None  # the objects and weights after a skipped `while` loop
+        self._skipped: tuple[Snapshot, list[str]] | None = None  # the objects and weights after a skipped `while` loop
 
     @property
     def are_counted(self) -> bool:
@@ -156,25 +156,26 @@ class ScriptEpochs:
             self._join(at, installs=isinstance(loop, ast.While) and name == at.name)
             if isinstance(loop, ast.While) and not (self._is_unread and self.outer_name):
                 assert self._training is not None
-                self._skipped = Snapshot(self._training.objects), self._versions()
+                self._skipped = Snapshot(self._training.objects), self._weight_sums()
             if not self._is_unread or self.outer_name not in ("", at.name):
                 jump_past(frame, loop)
             elif self.outer_name and isinstance(loop, ast.While):
                 jump_into(frame, loop)
 
-    def _versions(self) -> list[int]:
-        return [parameter._version for parameter in adapter_session(self._run).prepared.parameters]
+    def _weight_sums(self) -> list[str]:
+        parameters = adapter_session(self._run).prepared.parameters
+        return [repr(parameter.detach().sum().item()) for parameter in parameters]  # as text, NaN equals NaN
 
-    def _warn_of_repeated_lines(self) -> None:
-        """Warn if code after a skipped `while` loop has changed state, which it may be doing for the second time."""
+    def _check_repeated_lines(self) -> None:
+        """Fail the job if code after a skipped `while` loop has changed a state that already had its effect."""
         skipped, self._skipped = self._skipped, None
         if skipped is None or not self._run.is_main:
             return
-        before, versions = skipped
+        before, sums = skipped
         changed = [path for path in before.changes() if path in before.table.entries]
-        if names := listed(changed) or ("the weights" if versions != self._versions() else ""):
-            adapter_session(self._run).doubt(
-                f"the new main worker has changed {names} after the loop, perhaps for the second time: call "
+        if names := listed(changed) or ("the weights" if sums != self._weight_sums() else ""):
+            adapter_session(self._run).decisions.fail_at_end(
+                f"the new main worker has changed {names} after the loop for the second time: call "
                 f"accelerator.wait_for_everyone() directly after the `while` loop"
             )
 
@@ -351,7 +352,7 @@ class ScriptEpochs:
 
     def end(self) -> None:
         """End training with the present step, unless the script's own loop over epochs does that."""
-        self._warn_of_repeated_lines()
+        self._check_repeated_lines()
         if self._exit is not None:
             self._exit.uninstall()
         if self._epochs is None or self.are_counted or self.has_ended:

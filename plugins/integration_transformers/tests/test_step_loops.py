@@ -137,7 +137,10 @@ def test_a_resumed_script_that_would_leave_out_epochs_is_refused(tmp_path):
     assert "begins with epoch 2 instead of 1" in failure["message"]
 
 
-@pytest.mark.parametrize("kind", ["two_passes", pytest.param("two_own_shuffles", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "kind",
+    ["two_passes", *(pytest.param(f"two_{kind}_shuffles", marks=pytest.mark.thorough) for kind in ("own", "locked"))],
+)
 def test_a_second_pass_in_an_epoch_is_refused_before_it_repeats_the_shuffled_order(tmp_path, kind):
     summary = alone(tmp_path, kind, code=2).summary
     assert "several times in an epoch, and would get the same shuffled order" in summary["failure"]["message"]
@@ -170,6 +173,15 @@ def test_the_lines_after_a_while_loop_take_effect_once_and_stay_out_of_the_last_
     assert without_rows(found) == pytest.approx(without_rows(expected), abs=1e-5), ended.output
     assert (tmp_path / "rows.jsonl").read_text() == (tmp_path / "plain/rows.jsonl").read_text()
     assert (warnings_besides_idle_workers(ended), ended.summary["bit_exact"]) == ([], True)
+
+
+@pytest.mark.thorough
+def test_the_job_fails_if_a_line_after_a_while_loop_has_taken_effect_twice(tmp_path):
+    options, env = ["--coordinators", "1"], {"DEATHS": "0@0"}
+    with LiveJob(tmp_path, SCRIPT, "mean_before_optional_phase", "6", workers=1, options=options, env=env) as job:
+        ended = job.finish(HANG_S)
+    assert ended.code == 1, ended.output[-4000:]
+    assert "has changed total after the loop for the second time" in ended.summary["failure"]["message"]
 
 
 def test_an_installed_program_that_imports_accelerate_late_keeps_one_output_folder_after_a_kill(tmp_path):

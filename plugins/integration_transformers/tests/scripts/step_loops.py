@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -247,6 +248,23 @@ def mean_after_loop():
     total /= step
     model.bias.data += 1
     record(total)
+
+
+def mean_before_optional_phase():
+    batches, step, total = for_ever(), 0, 0.0
+    while step < STEPS:
+        total += compute(next(batches), step)
+        step += 1
+    total /= step
+    if total < 0:
+        compute(next(batches), step)
+    record(total)
+
+
+def two_locked_shuffles():
+    sampler = OwnShuffle()
+    sampler.lock = threading.Lock()  # so that it cannot be copied
+    two_passes(accelerator.prepare(DataLoader(rows, 4, sampler=sampler)))
 
 
 def every_worker_saves():
