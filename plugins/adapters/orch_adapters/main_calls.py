@@ -8,11 +8,13 @@ and the others wait for that file. A worker may never see the file, because it t
 has another file system. It then waits until the leader reports that the main worker is ready to train.
 """
 
+import base64
 import contextlib
 import hashlib
 import math
 import sys
 import time
+import zlib
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -36,6 +38,11 @@ from orch_runtime.api.training import (
 from orch_runtime.api.variables import can_send
 
 POLL_S = 0.02
+DECIDED_BYTES = 2048  # the most of a broadcast that the coordinators pass on
+NOT_DELIVERED = (
+    "the broadcast in {place} is too large to reach a host that lacks the job's folder, and this worker has another "
+    "value: put that folder on a shared file system"
+)
 
 _visits: Counter[str] = Counter()
 
@@ -59,25 +66,36 @@ def wait_for_main() -> None:
 
 
 def from_main[T](value: T) -> T:
-    """Broadcast `value` from the main worker (rank 0) through a file, and return the broadcast value.
+    """Broadcast `value` from the main worker (rank 0), and return the broadcast value.
 
-    A replacement of the main worker also receives the original value.
-
-    In three cases the caller gets its own `value` back: training has already begun, the main worker's value cannot be
-    serialized, or the file is not visible on this host.
+    A replacement of the main worker also receives the original value. The caller gets its own `value` back if training
+    has already begun, or if the main worker's value cannot be serialized.
     """
-    marker = _await_marker()
-    if marker is not None and marker.exists():
-        stored = marker.read_bytes()
-        if adapter_session().is_main:
-            _mark(marker, stored)
-        if not stored:
-            return value
-        return cast(T, decode(torch.frombuffer(bytearray(with_secrets(stored)), dtype=torch.uint8))["value"])
-    if marker is not None and adapter_session().is_main:
-        is_sendable = can_send(value, math.inf)
-        _mark(marker, without_secrets(bytes(bytes_of(encode({"value": value})))) if is_sendable else b"")
-    return value
+    session = adapter_session()
+    if (marker := _await_marker()) is None:
+        return value
+    own = without_secrets(bytes(bytes_of(encode({"value": value})))) if can_send(value, math.inf) else b""
+    stored = marker.read_bytes() if marker.exists() else _through_leader(marker.name, own)
+    if session.is_main:
+        _mark(marker, stored)
+    if stored in (own, b""):
+        return value
+    return cast(T, decode(torch.frombuffer(bytearray(with_secrets(stored)), dtype=torch.uint8))["value"])
+
+
+def _through_leader(name: str, own: bytes) -> bytes:
+    """Return the main worker's bytes without a shared folder. Of many bytes only the checksums are compared."""
+    session = adapter_session()
+    if session.is_forked:  # it cannot reach the leader
+        return own
+    offer = base64.b64encode(own).decode() if len(own) <= DECIDED_BYTES else zlib.crc32(own)
+    chosen = session.decisions.follow_main(f"broadcast {name}", offer if session.is_main else None)
+    if isinstance(chosen, str):
+        return base64.b64decode(chosen)
+    if chosen not in (offer, None):
+        caller = script_frames(sys._getframe())[0]
+        session.refuse(NOT_DELIVERED.format(place=f"{caller.f_code.co_filename}:{caller.f_lineno}"))
+    return own
 
 
 def _mark(marker: Path, content: bytes) -> None:

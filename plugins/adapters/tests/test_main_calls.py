@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from orch_core.contracts.cluster_state import IncarnationState
+from orch_core.contracts.errors import LoopError
 from orch_runtime.protocol.worker.main_readiness import main_prepares
 from tests.protocol.test_next_cluster_state import A, B, running
 
@@ -19,11 +20,15 @@ class Session(SimpleNamespace):
 
     outputs = SimpleNamespace(note_barrier=lambda: None)
     waits = 0
+    is_forked = False
     restarts = 0
     main_prepares = True
 
     def sleep(self, seconds):
         self.waits, self.main_prepares = self.waits + 1, False
+
+    def refuse(self, text):
+        raise LoopError(text)
 
     def report_activity(self, activity):
         pass
@@ -33,9 +38,11 @@ class Session(SimpleNamespace):
 def waits(tmp_path, monkeypatch):
     """Run `script(argument)` on the main worker and then on another one. Return whether that one had to wait."""
 
-    def run(script, *arguments):
+    def run(script, *arguments, shares_folder=True):
+        decisions = SimpleNamespace(follow_main={}.setdefault)
         for number, argument in enumerate(arguments):
-            session = Session(is_main=not number, folder=tmp_path, started_at=1.0, is_in_setup=True)
+            folder = tmp_path if shares_folder else tmp_path / f"host-{number}"
+            session = Session(is_main=not number, folder=folder, started_at=1.0, is_in_setup=True, decisions=decisions)
             monkeypatch.setattr(main_first, "adapter_session", lambda session=session: session)
             monkeypatch.setattr(main_first, "time", session)
             monkeypatch.setattr(main_first, "_visits", Counter())
@@ -84,6 +91,18 @@ def test_a_broadcast_delivers_rank_0s_value_but_workers_keep_their_own_if_it_is_
         ["second", own],
     )
     assert got[1] == ["first", own]
+
+
+def test_a_broadcast_reaches_a_host_without_the_jobs_folder(waits):
+    got = []
+    waits(lambda value: got.append(main_first.from_main(value)), ["run-1"], [None], shares_folder=False)
+    assert got == [["run-1"]] * 2
+
+
+def test_a_large_broadcast_ends_the_job_if_it_would_change_the_value_on_a_host_without_the_jobs_folder(waits):
+    waits(main_first.from_main, [1] * 5000, [1] * 5000, shares_folder=False)
+    with pytest.raises(LoopError, match="too large to reach a host that lacks the job's folder"):
+        waits(lambda value: main_first.from_main(value), [1] * 5000, [2] * 5000, shares_folder=False)
 
 
 @pytest.mark.parametrize(
