@@ -12,7 +12,7 @@ that saves and logs, like rank 0 under torchrun.
   exchange gradients only once per optimizer step. :mod:`.loop_habits` finds what keeps its batches whole, and
   :mod:`.counted_iterators` restores the further iterators that it reads.
 * :mod:`.collectives` emulates the script's reduce and gather calls.
-* :mod:`.lost_histories` warns if a library's in-memory log was lost with the main worker.
+* :mod:`.histories` saves the in-memory logs that libraries keep on the main worker.
 * :mod:`.logged_values` records the numbers that the script logs as metrics of the job.
 * :mod:`.job_setup` gives all workers the same output folders, and the same runs in MLflow or W&B. :mod:`.world_size`
   shows the script the world size that it would have without orch.

@@ -212,7 +212,7 @@ class CustomLoop(AdapterLoop):
             return
         self._loss = loss if isinstance(loss, Tensor) and loss.numel() == 1 else None
         if self._loss is not None:
-            self._training.note_loss(self._loss)
+            self._training.exchange.note_loss(self._loss)
         if stage is IterationStage.AGAIN or self._training.layout.division is not Division.NONE:
             self._observe(sys._getframe(1), is_replay=stage is IterationStage.AGAIN)
         super().backward(loss, run)
@@ -380,8 +380,9 @@ class CustomLoop(AdapterLoop):
         self._deferred = {}
         self._stage = IterationStage.AGAIN
         self._observed = Outcome()
+        computing = self._training.collectives.computing(None if is_trial else 0)
         try:
-            with suppress(Done), self._training.collectives.computing(), self._reached.as_before(start):
+            with suppress(Done), computing, self._reached.as_before(start):
                 self._body.run(piece.inputs, {})
         finally:
             if self._loss is None:  # the script has skipped the batch, or has failed

@@ -12,20 +12,16 @@ def say(run: Run, text: str) -> None:
 
 
 class Notices:
-    """A printer of warnings and messages. By default only one worker prints, so that the user sees no duplicates."""
+    """A printer of warnings and messages. Only one worker prints, so that the user sees no duplicates."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
         self._session = adapter_session(run)
         self._printed: set[str] = set()
 
-    def warn(self, text: str, *, on_any_worker: bool = False) -> None:
-        """Show the warning `text`, which is about something that may affect the result of training.
-
-        By default only the worker that acts as rank 0 shows it, to avoid duplicates. Pass `on_any_worker=True` for a
-        problem that other workers may not have.
-        """
-        if on_any_worker or self._run.is_main:
+    def warn(self, text: str) -> None:
+        """Add the notice `text` to the job's summary, if this is the main worker. The result must still be right."""
+        if self._run.is_main:
             self._session.warn(text)
 
     def inform(self, text: str) -> None:

@@ -7,13 +7,14 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from orch_adapters.collectives.calls import Broadcast, Collectives
 from orch_runtime.api.training import Carried, Run, adapter_session
 from orch_runtime.api.trials import Evidence, Outcome, Piece, Unmerged, graph_checksum
 from orch_runtime.api.variables import SENT_BYTES, UNSENDABLE, can_send
 
+PLAIN_DATA = f"keep it to numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
 UNSENT = (
-    "{name} cannot be sent to other workers, so it would be missing or cover only a part of the batch: keep it to "
-    f"numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
+    "{name} cannot be sent to other workers, so it would be missing or cover only a part of the batch: " + PLAIN_DATA
 )
 
 
@@ -27,6 +28,7 @@ class ShardReport(NamedTuple):
     rows: Sequence[Any]  # for each piece: its micro-batch, loss, results, changes and counts
     graphs: list[int]  # the checksums of the losses' autograd graphs
     iterators: str  # the names of the script's iterators that have advanced
+    broadcasts: Sequence[Broadcast]  # that could not be delivered
 
 
 class OutcomeExchange:
@@ -36,10 +38,11 @@ class OutcomeExchange:
         losses: For each shard of the latest step, the loss on its first micro-batch, or None if there was no loss.
     """
 
-    def __init__(self, run: Run, advanced_iterators: Callable[[], str]) -> None:
+    def __init__(self, run: Run, advanced_iterators: Callable[[], str], collectives: Collectives) -> None:
         self._run = run
         self._session = adapter_session(run)
         self._advanced_iterators = advanced_iterators
+        self._collectives = collectives
         self.losses: Sequence[float | None] = ()
         self._graphs: set[int] = set()
         self._carried: Carried | None = None
@@ -75,7 +78,8 @@ class OutcomeExchange:
             (piece.micro_batch, loss, self._sendable(outcome.results), outcome.changes, dict(outcome.counts))
             for piece, loss, outcome in zip(pieces, losses, outcomes, strict=True)
         ]
-        self._carried.outcomes = weight, rows, sorted(self._graphs), self._advanced_iterators()
+        broadcasts = [*self._collectives.broadcasts]
+        self._carried.outcomes = weight, rows, sorted(self._graphs), self._advanced_iterators(), broadcasts
         self._graphs = set()
 
     def take_reports(self) -> list[ShardReport]:
@@ -99,7 +103,7 @@ class OutcomeExchange:
         """
         total = sum(report.weight for report in reports)
         parts: dict[int, list[Outcome]] = defaultdict(list)
-        for weight, rows, graphs, _ in reports:
+        for weight, rows, graphs, *_ in reports:
             evidence.add_graphs(graphs)
             for number, loss, results, *rest in rows:
                 weighted = loss if loss is None or weight == total else loss * weight / total if weight else 0.0

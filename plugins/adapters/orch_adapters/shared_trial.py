@@ -10,7 +10,7 @@ all later trials run on a single worker too.
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -35,15 +35,15 @@ class _NotComputedError(Exception):
 class SharedTrial:
     """One worker's share of a trial, the joint test of whether splitting a batch changes its results.
 
-    `warn` reports a warning.
+    `may_keep_whole` is false if the shards are emulated ranks, whose batches stay apart whatever the trial finds.
     """
 
-    def __init__(self, run: Run, trial: Trial, passes: TrialPasses, warn: Callable[[str], None]) -> None:
+    def __init__(self, run: Run, trial: Trial, passes: TrialPasses, *, may_keep_whole: bool) -> None:
         self._run = run
         self._session = adapter_session(run)
         self._trial = trial
         self._passes = passes
-        self._warn = warn
+        self._may_keep_whole = may_keep_whole
         self._begun = 0  # runs on this worker
 
     def run(self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]) -> Evidence:
@@ -156,15 +156,15 @@ class SharedTrial:
         try:
             updated = self._trial.run(evidence, self._compute)
         except torch.OutOfMemoryError:
-            self._warn(
+            self._session.warn(
                 "a trial has run out of the device's memory and is left out, so batches are divided only as earlier "
                 "trials allow: use a smaller batch with more gradient accumulation"
             )
             return dataclasses.replace(evidence, attempts=evidence.attempts + 1, is_due=False)
-        for name in sorted(self._trial.unrepeatable):
-            self._warn(
-                f"{name} differs between equal passes, so a divided batch gets the value of its last part: if it must "
-                "cover the whole batch, call torch.use_deterministic_algorithms(True) or use --shards 1"
+        if self._trial.unrepeatable and self._may_keep_whole:  # no rule for merging such a value can be verified
+            updated.rule_out(
+                f"{min(self._trial.unrepeatable)} differs between equal passes (which "
+                "torch.use_deterministic_algorithms(True) may prevent)"
             )
         return updated
 

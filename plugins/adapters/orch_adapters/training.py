@@ -20,7 +20,8 @@ merges the outcomes.
 
 import functools
 import math
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import replace
 from types import FrameType
 from typing import Any
@@ -34,17 +35,17 @@ from orch_adapters.collectives.influence import InfluenceTest
 from orch_adapters.collectives.rank_values import RankValues
 from orch_adapters.counted_iterators import CountedIterators
 from orch_adapters.early_evaluation import EarlyEvaluation
+from orch_adapters.histories import Histories
 from orch_adapters.idle_warning import IdleWarning
 from orch_adapters.job_setup import end_setup
 from orch_adapters.job_setup.decisions import decide
-from orch_adapters.lost_histories import LostHistories
 from orch_adapters.main_worker import single_writes
 from orch_adapters.main_worker.reports import MissedReports
 from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.micro_batches import StreamMicroBatches, can_serve_ranks, make_loader
 from orch_adapters.notices import Notices
 from orch_adapters.order_generators import agree_on_order, keeps_workers, knows_persistence
-from orch_adapters.outcome_exchange import OutcomeExchange
+from orch_adapters.outcome_exchange import PLAIN_DATA, OutcomeExchange
 from orch_adapters.outcome_merger import THE_LOSS, OutcomeMerger
 from orch_adapters.process_count import check_shards, of_command
 from orch_adapters.shared_trial import NOISE_FACTOR
@@ -70,6 +71,7 @@ from orch_runtime.api.trials import (
     Outcome,
     Piece,
     RunPieces,
+    Unmerged,
     count_tokens,
     joined,
     sandbox,
@@ -92,6 +94,7 @@ from orch_runtime.api.variables import (
 )
 
 READS_ITERATOR = "the loss reads the iterator"
+UNSENT_VARIABLE = "{names} is set while the loss is computed, but cannot be sent to other workers"
 UNVERIFIED_OVER_RANKS = (
     "{name} was computed on each rank's batch, and orch could not verify how they combine, so it may differ from that "
     "of torchrun"
@@ -108,6 +111,7 @@ STALE_ITERATOR = (
     "{obstacle}, whose position orch can neither restore nor hand to another worker, so training would continue with "
     "other samples. Put these samples into the training data set, or choose them by the step's number"
 )
+ROUNDING_FACTOR = 10  # times a trial's tolerance, for a comparison that does not measure the rounding noise
 SECOND_TRAINING = "the script trains a second time, but a job is one training: start a job for each, such as each seed"
 
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
@@ -160,12 +164,12 @@ class Training:
         self.objects = ScriptObjects(scopes_of(frame))
         self.iterators = CountedIterators(self.session.spec.seed)
         self.notices = Notices(run)
-        self.state = RebuiltState(self.objects, functools.partial(self.notices.warn, on_any_worker=True))
+        self.state = RebuiltState(self.objects, self.session.warn)
         self.reports = MissedReports(self.session, self.state)
         self._indirect_state = IndirectState(self.objects)
         self.main_statements = MainStatements(self.session, self.objects, self.state, self._indirect_state)
         knows_persistence(self.session)  # before the first checkpoint, which must have the answer
-        self.histories = LostHistories(self.session, self.objects)
+        self.histories = Histories(self.session, self.objects)
         self.collectives = Collectives(self.session)
         self.count: Callable[[Any], Mapping[str, float]] = count_tokens
         self.weigh_rank: Callable[[Sequence[Piece]], float | None] = lambda pieces: None
@@ -175,6 +179,7 @@ class Training:
         self.is_sharing_evaluation = False
         self._own_losses: list[float] = []  # of the present step, in `compute_alone`
         self._computed_steps = 0  # the job's first steps, without a gap, in which this process has run a pass
+        self._compute: Compute | None = None  # of the present step
         self._opened = 0  # the number of steps that this process has begun
         self.idle_warning = IdleWarning(self.notices, self.collectives)
         self.trials = TrialSchedule(
@@ -188,11 +193,8 @@ class Training:
             idle_warning=self.idle_warning,
             make_piece=self._piece,
         )
-        self.exchange = OutcomeExchange(run, self.trials.advanced_iterators)
+        self.exchange = OutcomeExchange(run, self.trials.advanced_iterators, self.collectives)
         self._merger = OutcomeMerger(self.layout, self.declared)
-        # The integration plugins, including released ones, use these two names.
-        self.warn = self.notices.warn
-        self.note_loss = self.exchange.note_loss
         self.early_evaluation = EarlyEvaluation(self.session, self.objects)
         single_writes.discard_while(self.session, self._runs_common_code, self.main_statements.note_discarded_append)
 
@@ -282,7 +284,7 @@ class Training:
         self.state.begin_with(prepared)
         self.early_evaluation.add_changes_to(self.state)
         self._indirect_state.begin(names_iterators=not self.state.skips_iterators)
-        self.run.keep(indirect=self._indirect_state)
+        self.run.keep(indirect=self._indirect_state, histories=self.histories)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
         self.session.before_end(self._repeat_missed_steps)
@@ -294,6 +296,7 @@ class Training:
         prepared.internal |= {
             "keep(script)",
             "keep(indirect)",
+            "keep(histories)",
             "keep(division)",
             "keep(reports)",
             "keep(main_statements)",
@@ -381,9 +384,9 @@ class Training:
                 self.session.refuse(error)
             self.state.report_losses(self.session.note_loss)
             self._indirect_state.report_losses(self.session.note_loss)
-        self.histories.check(is_end=is_end)
         self.session.outputs.advance()
         self._repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
+        self.histories.search(is_end=is_end)
         self.reports.catch_up()
         self.main_statements.catch_up(self.notices.inform, is_end=is_end and not self.is_stopped)
         self.main_statements.pass_step()
@@ -391,6 +394,7 @@ class Training:
     def _repeat_missed_steps(self) -> None:
         self.reports.remove_partial_rows()
         self.main_statements.repeat_missed_steps()
+        self.histories.recover(self.main_statements.return_to_main_checkpoint)
 
     def close_step(self) -> None:
         """Discard the recovery data that is no longer needed once the step's gradients are exchanged.
@@ -399,6 +403,7 @@ class Training:
         copies of metrics that have since been sent to experiment trackers.
         """
         self.state.release()
+        self.collectives.forget_broadcasts()
         self.reports.after_exchange()
         self.main_statements.after_exchange()
 
@@ -420,6 +425,7 @@ class Training:
 
         Return the loss, results and variable changes of each micro-batch.
         """
+        self._compute = compute
         samples = self.trials.due_samples()
         is_chained = self.layout.division is Division.NONE
         for inputs in batch:
@@ -430,15 +436,21 @@ class Training:
             if suits_trial:
                 self.trials.record_pass(pieces, outcomes)
             self.exchange.send(pieces, outcomes, weight)
-        return self.receive(samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True))
+        return self.receive(samples, self._for_trials(compute))
+
+    def _for_trials(self, compute: Compute) -> RunPieces:
+        return functools.partial(self._run_pieces, compute=compute, is_chained=True, is_trial=True)
 
     def whole_micro_batch(self, number: int) -> Any:
         """Return the collated samples of the present step's micro-batch `number`, for :meth:`compute_alone`.
 
         This also seeds the generators, because no pass does that for the script's code that follows.
         """
-        self.session.seed_generators(seed_of("whole", self.session.spec.seed, self.run.step, number))
+        self._seed_whole(number)
         return self.layout.loader.collated(self.trials.samples(self.sizes[: number + 1])[number])
+
+    def _seed_whole(self, number: int) -> None:
+        self.session.seed_generators(seed_of("whole", self.session.spec.seed, self.run.step, number))
 
     def compute_alone(
         self, batch: Batch, number: int, compute: Callable[[], tuple[float | None, Mapping[str, Any]]]
@@ -469,12 +481,9 @@ class Training:
     def changes_loss(self, number: int, compute: Compute, earlier: Snapshot) -> bool:
         """Return whether the loss of micro-batch `number` depends on what the script has changed since `earlier`."""
         samples = self.trials.samples(self.sizes[: number + 1])
-        passes = self.trials.passes(
-            samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True)
-        )
+        passes = self.trials.passes(samples, self._for_trials(compute))
         selection = ((number, range(len(samples[number]))),)
-        with Generators.now():
-            on_device = device_generator_state()
+        with _same_generators():
             present = passes.run(selection)
             repeated = passes.run(selection)
             now = Snapshot(self.objects)
@@ -483,9 +492,23 @@ class Training:
                 before = passes.run(selection)
             finally:
                 now.restore(now.changes())
-                set_device_generator_state(on_device)
         noise = NOISE_FACTOR * abs(repeated.loss - present.loss)
         return abs(before.loss - present.loss) > noise + present.tolerance * abs(present.loss)
+
+    def is_mean_over(self, parts: int, compute: Compute) -> bool:
+        """Return whether the gradient of the step's first micro-batch is the mean of those of `parts` equal parts.
+
+        The result is also True if this batch cannot show the opposite.
+        """
+        size, rest = divmod(self.sizes[0], parts)
+        if rest:
+            return True
+        passes = self.trials.passes(self.trials.samples(self.sizes[:1]), self._for_trials(compute))
+        spans = [range(self.sizes[0]), *(range(part * size, (part + 1) * size) for part in range(parts))]
+        with _same_generators():
+            whole, *others = (passes.run(((0, span),)) for span in spans)
+        error = (sum(other.gradient for other in others) / parts - whole.gradient).norm()
+        return not error > ROUNDING_FACTOR * whole.tolerance * whole.gradient.norm()
 
     def _check_iterators(self) -> None:
         """End the job if the loss reads an iterator, and another worker has computed some of the earlier steps."""
@@ -559,11 +582,12 @@ class Training:
             for piece in pieces:
                 before = self.state.dormant.snapshot()
                 try:
-                    with self.collectives.computing():
+                    with self.collectives.computing(None if is_trial else piece.micro_batch):
                         loss, results = compute(piece, pieces)
                 finally:
                     changed = sendable(before.changes(), SENT_BYTES)
-                    undone.append((before, [*changed] if is_trial else undoable(changed)))
+                    is_of_rank = self.ranks and not is_trial  # which keeps what it cannot send, as under torchrun
+                    undone.append((before, undoable(changed) if is_of_rank else [*changed]))
                 outcomes.append(Outcome(loss, detached(dict(results)), changed, piece.counts))
                 if not is_chained:
                     before.restore(undone.pop()[1])
@@ -581,6 +605,7 @@ class Training:
         division = self.layout.division
         reports = self.exchange.take_reports()
         self.close_step()
+        self.collectives.check_broadcasts(value for report in reports for value in report.broadcasts)
         parts = self.exchange.unpack(reports, self.trials.evidence)
         changed = {path for outcomes in parts.values() for outcome in outcomes for path in outcome.changes}
         self.objects.changing |= changed
@@ -644,23 +669,48 @@ class Training:
         compute = functools.partial(passes.run, ((0, range(size)),))
         test = InfluenceTest(self.session, self.collectives, calls, compute, merge if self.merges_results else None)
         self.session.note_trial()
-        self.main_statements.is_in_trial = True
-        if test.run(self.ranks, is_possible=is_possible, has_passed=self.collectives.are_tested(calls)):
-            self.collectives.mark_tested(calls)
-        self.main_statements.is_in_trial = False
+        with self.main_statements.in_trial():
+            if test.run(self.ranks, is_possible=is_possible, has_passed=self.collectives.are_tested(calls)):
+                self.collectives.mark_tested(calls)
 
-    def apply(self, outcome: Outcome) -> None:
+    def apply(self, outcome: Outcome, number: int | None = None) -> None:
         """Set the script's variables to the new values in `outcome`, the merged result of computing a batch.
 
-        Warn about any variable that cannot be set, for example because its value cannot be sent between workers.
+        `number` is that of the micro-batch, if :meth:`compute` has returned `outcome`. This worker can then compute the
+        values that could not be sent. Otherwise they get a stand-in, whose first use ends the job.
         """
-        changes = outcome.changes
-        if changes and (failed := apply(self.state.dormant.table_for(changes), changes)):
-            self.warn(
-                f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
-                f"but cannot be sent to other workers: each worker has what its own samples have left there",
-                on_any_worker=any(outcome.changes[path][0] != UNSENDABLE for path in failed),
-            )
+        if not (changes := outcome.changes):
+            return
+        table = self.state.dormant.table_for(changes)
+        unsent = {path: change for path, change in changes.items() if change[0] == UNSENDABLE}
+        if unsent and number is not None and not self.ranks and apply(table, unsent):
+            self._compute_again(number, listed([path for path in unsent if path[:-1] not in unsent]))
+            return
+        failed = apply(table, changes)
+        for path in (path for path in failed if path[:-1] not in failed):
+            problem = UNSENT_VARIABLE.format(names=listed([path]))
+            if self.ranks:
+                self.session.warn(f"{problem}: each worker has the value of the ranks that it has computed")
+            elif not table.rebind(path, Unmerged(functools.partial(self.session.refuse, f"{problem}: {PLAIN_DATA}"))):
+                self.session.refuse(f"{problem}: {PLAIN_DATA}")
+
+    def _compute_again(self, number: int, names: str) -> None:
+        """Compute the whole micro-batch `number` on this worker, and let it change the script's objects."""
+        compute = self._compute
+        assert compute is not None
+        problem = UNSENT_VARIABLE.format(names=names)
+        self.notices.warn(f"{problem}, so every worker computes such a batch again. To save that time, {PLAIN_DATA}")
+
+        def run_pieces(pieces: Sequence[Piece]) -> list[Outcome]:
+            self._seed_whole(number)  # a trial's seed is the same in every step
+            with self.collectives.computing(None):
+                compute(pieces[0], pieces)
+            return []
+
+        passes = self.trials.passes(self.trials.samples(self.sizes[: number + 1]), run_pieces)
+        self.session.note_trial()
+        with _same_generators(), self.main_statements.in_trial():
+            passes.run(((number, range(self.sizes[number])),), intercepts=False)
 
     def probe(self, piece: Piece, compute: Compute) -> float | None:
         """Return the loss of the samples in `piece`, without affecting the training state.
@@ -668,7 +718,7 @@ class Training:
         `compute` is the function that calculates the loss. It must not run a backward pass.
         """
         with sandbox(self.session):
-            return self._run_pieces([piece], compute, is_chained=True, is_trial=True)[0].loss
+            return self._for_trials(compute)([piece])[0].loss
 
     # ---------------------------------------------------------------- state for checkpoints and new workers
 
@@ -680,3 +730,15 @@ class Training:
         self.trials.load_state_dict(state["evidence"])
         self.shares_evaluations &= state["shares_evaluations"]
         self.iterators.positions = dict(state.get("iterators", {}))
+        self.collectives.forget_broadcasts()  # their values came from the variables that the state replaces
+
+
+@contextmanager
+def _same_generators() -> Iterator[None]:
+    """Restore all random generators after the `with` block."""
+    on_device = device_generator_state()
+    try:
+        with Generators.now():
+            yield
+    finally:
+        set_device_generator_state(on_device)

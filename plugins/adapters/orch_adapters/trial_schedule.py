@@ -145,9 +145,8 @@ class TrialSchedule:
         passes = self.passes(samples, run_pieces)
         whole = tuple(enumerate(range(len(micro_batch)) for micro_batch in samples))
         self._session.note_trial()
-        self._main_statements.is_in_trial = True
-        (packed,) = self._run.map(lambda _: passes.run(whole, intercepts=False).packed(), [None])
-        self._main_statements.is_in_trial = False
+        with self._main_statements.in_trial():
+            (packed,) = self._run.map(lambda _: passes.run(whole, intercepts=False).packed(), [None])
         return None if packed is None else TrialRun.unpacked(packed).outcomes
 
     def advanced_iterators(self) -> str:
@@ -214,12 +213,10 @@ class TrialSchedule:
             needs_all_values=loader.is_single,
         )
         passes = self.passes(samples, run_pieces)
-        shared = SharedTrial(self._run, trial, passes, lambda text: self._notices.warn(text, on_any_worker=True))
-        self._main_statements.is_in_trial = True
-        shared.compare_workers(is_new=not self._is_compared)
-        after = shared.run(before, self._step_passes)
-        self._evidence[self.site] = after
-        self._main_statements.is_in_trial = False
+        shared = SharedTrial(self._run, trial, passes, may_keep_whole=not self._layout.ranks)
+        with self._main_statements.in_trial():
+            shared.compare_workers(is_new=not self._is_compared)
+            after = self._evidence[self.site] = shared.run(before, self._step_passes)
         self._is_compared = True
         self._step_passes = {}
         if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:

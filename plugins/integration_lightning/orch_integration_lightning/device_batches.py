@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import chain
 from typing import Any
 
@@ -63,6 +64,19 @@ class JoinedBatches(RankBatches):
 def running_statistics(module: Any) -> list[Tensor]:
     """Return the buffers of the BatchNorm layers. Under DDP each rank updates its own, and rank 0's are kept."""
     return [buffer for layer in module.modules() if isinstance(layer, _BatchNorm) for buffer in layer.buffers(False)]
+
+
+@contextmanager
+def fixed_statistics(module: Any) -> Iterator[None]:
+    """Let the BatchNorm layers use their running statistics, so that no sample's output depends on the others."""
+    layers = [layer for layer in module.modules() if isinstance(layer, _BatchNorm) and layer.training]
+    for layer in layers:
+        layer.training = False
+    try:
+        yield
+    finally:
+        for layer in layers:
+            layer.training = True
 
 
 def packed(buffers: Sequence[Tensor]) -> Tensor:

@@ -35,6 +35,7 @@ from orch_adapters import (
     Piece,
     Snapshot,
     Training,
+    adapter_session,
     curve_name,
     listed,
     say,
@@ -56,6 +57,7 @@ from orch_integration_lightning.training_data import JobEpochs, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
 from orch_runtime.api.patches import Patch
 from orch_runtime.api.training import warn_about_result
+from orch_runtime.api.trials import FIRST_TRIALS
 
 PATCH = Patch(
     "lightning.LightningModule._on_before_batch_transfer",
@@ -175,14 +177,18 @@ class OnOrch(MixedIn):
         return self._is_training and self.batches is not None and self.batches.given > 0 and not is_alone
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        is_possible = self.is_shared and not self._in_pass
-        if src or not is_possible:
-            self._warn_of_collective("strategy.broadcast", "leaves each device its own value")
-        return self.run.gather(obj)[0] if is_possible else obj
+        if self.is_shared and not self._in_pass:
+            return self.run.gather(obj)[0]
+        caller = sys._getframe(1)
+        is_locked = self._lock is not None  # the main worker may be waiting for this one's lock
+        if adapter_session(self.run).is_in_setup and not (src or is_locked or _is_internal(caller)):
+            return orch_adapters.from_main(obj)
+        self._note_own_value("strategy.broadcast", caller, obj)
+        return obj
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         if self._in_pass:
-            self._warn_of_collective("strategy.reduce_boolean_decision", "leaves each device its own decision")
+            self._note_own_value("strategy.reduce_boolean_decision", sys._getframe(1), bool(decision))
         if self._in_pass or not self.is_shared:
             return decision
         decisions = self.run.gather(bool(decision))
@@ -199,7 +205,14 @@ class OnOrch(MixedIn):
             values = self._values_in_pass("strategy.reduce", tensor)
             reduction = str(getattr(reduce_op, "name", reduce_op)).lower()
             return tensor if values is None else orch_adapters.reduced(values, reduction)
-        self._warn_of_collective("strategy.reduce", "returns its argument, which already covers all devices")
+        if not _is_internal(caller := sys._getframe(1)):
+            if self._in_pass:
+                self.training.collectives.has_seen_any = True
+            if self.processes > 1 and self.run.is_main:
+                call = orch_adapters.call_at("strategy.reduce", caller)
+                warn_about_result(
+                    f"{call} returns its argument, which covers all devices: do not divide it by world_size"
+                )
         return tensor
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
@@ -229,16 +242,12 @@ class OnOrch(MixedIn):
         caller = next(frame for frame in orch_adapters.calling_frames(sys._getframe()) if not _is_internal(frame))
         return self.training.collectives.in_pass(orch_adapters.call_at(name, caller), tensor, self.training.ranks)
 
-    def _warn_of_collective(self, name: str, effect: str) -> None:
-        """Warn that the collective `name` only has the given `effect` on orch, if a multi-device script calls it."""
-        caller = sys._getframe(2)
-        if _is_internal(caller):
-            return
-        if self._in_pass:
-            self.training.collectives.has_seen_any = True
-        if self.processes > 1 and (self.run.is_main or self._in_pass):
-            call = orch_adapters.call_at(name, caller)
-            warn_about_result(f"{call} {effect}: if the weights depend on its result, use `orch torchrun`")
+    def _note_own_value(self, name: str, caller: FrameType, value: object) -> None:
+        """Have the next exchange check that all devices have passed the same `value` to the collective `name`."""
+        if self._is_training and not _is_internal(caller):
+            self.training.collectives.has_seen_any |= self._in_pass
+            if self.training.ranks > 1 or not self._in_pass:
+                self.training.collectives.note_broadcast(orch_adapters.call_at(name, caller), value)
 
     def setup_environment(self) -> None:
         """Set up the environment, and lock the Trainer's root folder until the next `barrier`.
@@ -351,7 +360,7 @@ class OnOrch(MixedIn):
             batch = self.training.batch_message(self.batches.batch_size)
             say(run, f"the Trainer trains on orch: {batch}; --no-integrations leaves it alone")
             for remark in self.batches.remarks:
-                self.training.warn(remark)
+                self.training.notices.warn(remark)
         self._plain_logs = [logger.log_metrics for logger in trainer.loggers]
         self.training.reports.deliver = lambda report: self._deliver(*report)
         for number, logger in enumerate(trainer.loggers):
@@ -373,7 +382,11 @@ class OnOrch(MixedIn):
 
     def _log_metrics(self, number: int, log: Callable[..., None], metrics: Any, step: int | None = None) -> None:
         with self.training.reports.sending((number, dict(metrics), step), [number, *metrics]) as is_new:
-            if is_new:
+            session = self.training.session
+            if self.training.histories.has_history(self._trainer.loggers[number]) and not session.is_fast_forwarding:
+                with session.outputs.for_script():  # orch takes back its rows when steps are repeated
+                    self._deliver(number, metrics, step)
+            elif is_new:
                 self._deliver(number, metrics, step)
 
     def _deliver(self, number: int, metrics: Any, step: int | None) -> None:
@@ -460,7 +473,8 @@ class OnOrch(MixedIn):
         else:
             self._compute_step(given, rest)
         outcome = self._outcomes[given.number]
-        self.training.apply(outcome)
+        with self._computing():
+            self.training.apply(outcome, given.number)
         is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
         self._applied = self.training.state.dormant.snapshot() if is_followed else None
         return outcome
@@ -504,11 +518,22 @@ class OnOrch(MixedIn):
         self.training.session.take_gradients()
         with self._computing():
             self._outcomes = self.training.compute(given.step, functools.partial(self._compute, rest))
+            self._check_joined_devices(rest)
         self._put_gradients_aside()
         if self._has_statistics and not self.run.step_is_skipped:
             device_batches.unpack(
                 self._outcomes[-1].results[STATISTICS], device_batches.running_statistics(self.lightning_module)
             )
+
+    def _check_joined_devices(self, rest: tuple[Any, ...]) -> None:
+        """End the job if several devices' batches are computed as one, and the loss is not the mean of theirs."""
+        assert self.batches is not None
+        if not self.batches.not_a_mean or self.run.step >= FIRST_TRIALS:
+            return
+        with device_batches.fixed_statistics(self.lightning_module), self.training.main_statements.in_trial():
+            is_mean = self.training.is_mean_over(self.batches.joined, functools.partial(self._compute, rest))
+        if not is_mean:
+            self.training.session.refuse(self.batches.not_a_mean)
 
     @contextlib.contextmanager
     def _computing(self) -> Iterator[None]:
@@ -534,7 +559,7 @@ class OnOrch(MixedIn):
             output = super().training_step(inputs, *rest)  # type: ignore[misc]
             loss = output.get("loss") if isinstance(output, Mapping) else output
             if loss is not None:
-                self.training.note_loss(loss)
+                self.training.exchange.note_loss(loss)
                 loss = loss / trainer.accumulate_grad_batches
                 scaled = loss * scale
                 scaler = getattr(self.precision_plugin, "scaler", None)

@@ -33,6 +33,8 @@ class TrainBatches(StandsIn):
 
     Attributes:
         newest: The place of the batch that the Trainer has fetched last.
+        joined: The number of devices whose batches are concatenated.
+        not_a_mean: The error for a loss to which that makes a difference, or "" if there is nothing to test.
     """
 
     def __init__(
@@ -54,7 +56,8 @@ class TrainBatches(StandsIn):
         is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
         self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
         self.remarks: list[str] = []  # differences from Lightning's own run
-        devices = self._joined_devices(training.ranks or devices)
+        self.not_a_mean = ""
+        devices = self.joined = self._joined_devices(training.ranks or devices)
         training.merges_results = not training.ranks
         if devices > 1 and loader is not self._plain and loader.batch_sampler is None:
             raise ConfigurationError(
@@ -111,17 +114,19 @@ class TrainBatches(StandsIn):
             return 1 if training.ranks else devices
         if device_batches.synchronizes_batch_norm(self._trainer):
             why = "sync_batchnorm needs their samples together"
+            remedy = "use `orch torchrun`"
             training.ranks = 0
         elif self.is_stream and not training.ranks:
-            why = f"they come from a stream (--per-worker-batches --shards {devices} keeps them apart)"
+            why = "they come from a stream"
+            remedy = f"keep them apart with --per-worker-batches --shards {devices}"
         else:
             training.ranks = devices
             if training.run.shards > devices:
                 self.remarks.append(f"the script has {devices} devices, so any further workers are idle spares")
             return 1
-        self.remarks.append(
-            f"the batches of {devices} devices are computed as one, because {why}. The result is "
-            "Lightning's if the loss is a mean over the samples"
+        self.not_a_mean = (
+            f"the batches of {devices} devices are computed as one, because {why}, but the loss of training_step() is "
+            f"no mean over the samples, so its gradient would differ from Lightning's: {remedy}"
         )
         return devices
 

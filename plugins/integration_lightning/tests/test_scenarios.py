@@ -47,6 +47,23 @@ def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path, na
     scenarios.check(found, {name: EXPECTED[name] for name in names}, BATCH)
 
 
+def test_hooks_see_each_batchs_objects_even_if_they_cannot_be_sent(tmp_path):
+    (found,) = scenarios.run(SCRIPT, tmp_path, ["unsendable objects, two batches"], ENVIRONMENT).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert "so every worker computes such a batch again" in str(found.messages)
+
+
+@pytest.mark.thorough
+def test_several_devices_end_the_job_only_if_joining_their_batches_or_a_broadcast_changes_a_value(tmp_path):
+    names = ["joined stream", "joined BatchNorm", "joined stream, sum", "broadcasts"]
+    stream, normalized, summed, broadcasts = scenarios.run(SCRIPT, tmp_path, names, ENVIRONMENT).values()
+    assert [(one.error, bool(one.ours)) for one in (stream, normalized)] == [("", True)] * 2
+    assert "keep them apart with --per-worker-batches --shards 2" in summed.error
+    lines = SCRIPT.read_text().splitlines()
+    line = next(number for number, text in enumerate(lines, 1) if "broadcast(loss.item()" in text)
+    assert f"strategy.broadcast() in module_scenarios.py:{line} has different values" in broadcasts.error
+
+
 @pytest.mark.thorough
 def test_a_hook_that_sets_an_attribute_too_late_and_a_stream_of_whole_batches_cause_warnings(tmp_path):
     found = scenarios.run(SCRIPT, tmp_path, ["hook between batches", "WebLoader with stages"], ENVIRONMENT)

@@ -41,3 +41,12 @@ def test_per_worker_batches_match_torchrun_regardless_of_the_devices_argument(tm
     options = ["--per-worker-batches", "--shards", "2"]
     _, alone = on_orch(tmp_path / "alone", SCRIPT, "1", workers=1, options=options, env=ENVIRONMENT)
     assert killed.summary["weights_sha256"] == alone.summary["weights_sha256"]
+
+
+@pytest.mark.thorough
+def test_the_history_in_a_librarys_logger_survives_the_death_of_the_main_worker(tmp_path):
+    script = SCRIPT.with_stem("history")
+    options = [*WAITS, "--checkpoint-every", "4"]
+    found, ended = on_orch(tmp_path / "orch", script, deaths="0@10", options=options, env=ENVIRONMENT)
+    assert found == pytest.approx(reference(tmp_path / "plain", script, env=ENVIRONMENT), abs=1e-4), ended.output
+    assert (ended.summary["warnings"], ended.summary["bit_exact"]) == ([], True)

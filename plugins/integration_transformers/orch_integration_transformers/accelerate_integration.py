@@ -11,6 +11,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from itertools import takewhile
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -21,7 +22,7 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.tracking import TensorBoardTracker
 from torch import Tensor
-from torch.utils.data import IterableDataset
+from torch.utils.data import IterableDataset, RandomSampler, SequentialSampler
 
 import orch_adapters
 from orch_adapters import MixedIn, Patch, adapter_session, is_own_module, say
@@ -33,6 +34,10 @@ from orch_integration_transformers.per_worker_batches import CountsRanks
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
 FRAMEWORKS = {"transformers", "trl"}  # their trainers have an Accelerator, too
+COUNTED_WHOLE = (
+    "the script trains on a loader that does not shuffle although an earlier one does, so its len() was that of an "
+    "evaluation and not of one rank: prepare that loader first"
+)
 PATCH = Patch(
     "accelerate.Accelerator.{__init__,__class__}",
     "accelerate.data_loader.{DataLoaderShard,DataLoaderDispatcher}.{__iter__,__len__}",
@@ -102,7 +107,10 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
         if _active is not None:
             _active.loops.epochs.end_if_left()
         if _active is not None and _active.loops.is_training(loader, reader := reader_of(frame)):
+            if vars(loader).get("was_counted_whole"):
+                raise NeedsTorchrun(COUNTED_WHOLE, _active.ranks)
             vars(loader).pop("is_evaluated", None)
+            vars(loader)["is_trained"] = True
             source: Iterator[Any] = _active.loops.batches(loader, own.pop(), frame, reader)
         else:
             own.clear()
@@ -126,12 +134,16 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
 def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
     """Wrap a prepared loader's `__len__`, so that with per-worker batches it returns the batches of one rank.
 
-    A loader that is used for evaluation keeps its full length, because every worker reads all of it.
+    A loader for evaluation keeps its full length, because every worker reads all of it. Before its first loop, a
+    loader counts as one if it keeps its order and was prepared after one that shuffles.
     """
 
     @functools.wraps(plain)
     def count(self: Any) -> int:
         if _active is None or not _active.ranks or _active.split_batches or vars(self).get("is_evaluated"):
+            return plain(self)
+        if _is_script(sys._getframe(1)) and _seems_held_out(self):
+            vars(self)["was_counted_whole"] = True
             return plain(self)
         vars(self)["was_counted"] = vars(self).get("was_counted") or _is_script(sys._getframe(1))
         drops = getattr(self.batch_sampler, "drop_last", False)
@@ -140,11 +152,19 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
     return count
 
 
+def _seems_held_out(loader: Any) -> bool:
+    assert _active is not None
+    earlier = takewhile(lambda other: other is not loader, _active._dataloaders)
+    follows_shuffled = any(isinstance(other.get_sampler(), RandomSampler) for other in earlier)
+    return follows_shuffled and isinstance(loader.get_sampler(), SequentialSampler) and "is_trained" not in vars(loader)
+
+
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
     if _active is not None and not process_identity.is_alone() and not is_for_main(frame):
         _active.loops.count_other_loop(loader)  # every worker runs this loop, so their counts stay equal
-    if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
-        _active.warn(
+    was_counted = vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated")
+    if was_counted and adapter_session().is_main:
+        adapter_session().warn(
             "len() of a loader was read before an evaluation over it: with --per-worker-batches it gave the batches of "
             "one process, but each worker evaluates all of them. Read len() after the loop has begun"
         )
@@ -184,11 +204,6 @@ class OnOrch(CountsRanks, Accelerator):
     def _plain_state(self) -> Any:
         hooks = OrderedDict(item for item in self._save_model_state_pre_hook.items() if item[1] != self._mark_folder)
         return super()._plain_state() | {"_save_model_state_pre_hook": hooks}
-
-    def warn(self, text: str) -> None:
-        """Warn about the job's result, on the main worker."""
-        if self.run.is_main:
-            adapter_session(self.run).warn(text)
 
     # ---------------------------------------------------------------- before training
 
@@ -235,8 +250,9 @@ class OnOrch(CountsRanks, Accelerator):
 
     @property
     def process_index(self) -> int:
-        if self.ranks and _is_script(sys._getframe(2)):  # frame 1 is the descriptor that watches this property
-            self.warn(
+        is_of_script = self.ranks and _is_script(sys._getframe(2))  # frame 1 is the descriptor that watches it
+        if is_of_script and self.run.is_main:
+            adapter_session(self.run).warn(
                 "the script reads accelerator.process_index: with --per-worker-batches do not choose data or seeds by "
                 "it, because any worker may compute the batch of any process"
             )

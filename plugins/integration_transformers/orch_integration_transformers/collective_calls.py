@@ -41,8 +41,6 @@ COVERS_ALL = (
     "{call} returns its argument, which already covers all {ranks} ranks. That is right for the sum of a total and for "
     "the mean of a mean, but otherwise wrong by a factor of {ranks}: if the weights depend on it, use `orch torchrun`"
 )
-OWN_VALUE = "{call} leaves each of the {ranks} ranks its own value: if these can differ, use `orch torchrun`"
-NOT_SENT = "{call} leaves each worker its own value: if these can differ, call it after the optimizer's step"
 NO_SENDER = "the main worker has died before {call}, so the others lack its value: continue with `orch resume`"
 
 
@@ -56,7 +54,7 @@ def adopt() -> None:
 
 
 class _Call:
-    """One call of an Accelerate collective by the script or a library, with its source location for warnings."""
+    """One call of an Accelerate collective by the script or a library, with its source location for messages."""
 
     def __init__(self, name: str) -> None:
         self._session = adapter_session()
@@ -98,9 +96,9 @@ class _Call:
             return False
         return not any(_package_of(frame) in TRAINERS for frame in calling_frames(sys._getframe()))
 
-    def warn(self, text: str) -> None:
-        if self._session.is_main or self.is_in_pass:
-            self._session.warn(text.format(call=self.place, ranks=self._ranks))
+    def warn_of_factor(self) -> None:
+        if self._session.is_main:
+            self._session.warn(COVERS_ALL.format(call=self.place, ranks=self._ranks))
 
 
 def _package_of(frame: FrameType) -> str:
@@ -115,7 +113,7 @@ def _gather(original: Callable[..., Any], tensor: Any) -> Any:
         if (values := call.values_of_ranks(own)) is not None:
             return torch.cat([torch.atleast_1d(value) for value in values])
         if not (call.is_in_pass or call.has_all_samples(len(torch.atleast_1d(own)))) and own.any():
-            call.warn(COVERS_ALL)
+            call.warn_of_factor()
         return own
 
     return recursively_apply(gather, tensor)
@@ -123,10 +121,10 @@ def _gather(original: Callable[..., Any], tensor: Any) -> Any:
 
 def _gather_object(original: Callable[..., Any], object: Any) -> Any:
     if (call := _Call("gather_object")).needs_ranks:
-        if call.is_in_pass:
-            call.warn(OWN_VALUE)
-        elif not call.has_all_samples(length_hint(object, 1)):
-            call.warn(COVERS_ALL)
+        if call.is_in_pass:  # other objects cannot be made up, so the test of its effect only repeats these
+            return [*object] * len(call.values_of_ranks(torch.zeros(())) or [object])
+        if not call.has_all_samples(length_hint(object, 1)):
+            call.warn_of_factor()
     return original(object)
 
 
@@ -138,7 +136,7 @@ def _reduce(original: Callable[..., Any], tensor: Any, reduction: str = "mean", 
         if (values := call.values_of_ranks(own)) is not None:
             return reduced(values, reduction)
         if not call.is_in_pass and own.any():
-            call.warn(COVERS_ALL)
+            call.warn_of_factor()
         return own.clone()
 
     return recursively_apply(reduce, tensor, error_on_other_type=True)
@@ -173,11 +171,17 @@ def _receiver(name: str, from_process: int) -> Callable[[Any], Any]:
     if not from_process and call.is_on_all_workers():
         return partial(_from_main_in_training, call.place)
     session = adapter_session()
-    if call.needs_ranks:
-        call.warn(OWN_VALUE)
-    elif session.is_training and session.has_main_code and not (session.is_main or call.is_of_trainer):
-        session.warn(NOT_SENT.format(call=call.place))
-    return lambda own: own
+    collectives = current_collectives()
+    may_differ = call.needs_ranks or (session.has_main_code and not call.is_of_trainer)
+
+    def keep_own(own: Any) -> Any:
+        if call.needs_ranks and not call.is_in_pass and isinstance(own, Tensor):
+            own = own if (values := call.values_of_ranks(own)) is None else values[from_process]
+        if collectives is not None and may_differ and session.is_training and not is_alone():
+            collectives.note_broadcast(call.place, own)
+        return own
+
+    return keep_own
 
 
 def _from_main_in_training(place: str, own: Any) -> Any:

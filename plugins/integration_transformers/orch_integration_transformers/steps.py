@@ -140,7 +140,7 @@ class Steps:
                 model.train()  # as `training_step` does on the others, also for submodules
         if not placeholder.is_padding:
             outcome = self._outcomes[placeholder.number]
-            self._training.apply(outcome)
+            self._training.apply(outcome, placeholder.number)
             trainer.current_flos += self._flops_of(outcome)
             trainer.state.num_input_tokens_seen += outcome.results.get(TOKENS_SEEN, 0)
             trl_token_count.put_token_count(trainer, "train", outcome.results)
@@ -241,7 +241,7 @@ class Steps:
 
     def weighted(self, loss: torch.Tensor) -> torch.Tensor:
         """Return the loss of the present piece, scaled for the backward pass."""
-        self._training.note_loss(loss)
+        self._training.exchange.note_loss(loss)
         return loss if self.scale == 1.0 else loss * self.scale
 
     def _weigh_rank(self, pieces: Sequence[Piece]) -> float | None:

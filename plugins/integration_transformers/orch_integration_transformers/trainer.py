@@ -268,9 +268,12 @@ class Handler(MixedIn, CallbackHandler):
             with session.outputs.for_script(), _as_rank(state, is_main=is_main):
                 return hook(*given, **more)
 
+        def runs_again(callback: Any) -> bool:
+            return _logs_by_itself(callback) or self.job.training.histories.has_history(callback)
+
         # Trackers get each report once. The script's own code runs again with its step, and orch takes back its rows.
         with contextlib.ExitStack() as stack:
-            for callback in () if session.is_fast_forwarding else filter(_logs_by_itself, self.callbacks):
+            for callback in () if session.is_fast_forwarding else filter(runs_again, self.callbacks):
                 hook = functools.partial(run_as_script, callback.on_log)
                 stack.enter_context(PATCH.temporarily(callback, "on_log", hook))
             if not stack.enter_context(self.job.training.reports.sending(report, given)):

@@ -33,6 +33,8 @@ def test_collectives_over_values_from_the_forward_pass_give_the_same_results_as_
     [
         ("always wrong", "the gradient depends on its result"),
         pytest.param("wrong if ranks differ", "the gradient depends on its result", marks=pytest.mark.thorough),
+        ("broadcast", "has different values on the ranks"),
+        pytest.param("objects", "the gradient depends on its result", marks=pytest.mark.thorough),
         ("guarded", "skips the code for the other ones of 2 ranks, and the gradient depends on its result"),
         pytest.param("untestable", "cannot test whether the gradient depends", marks=pytest.mark.thorough),
         pytest.param("logged", "so early_total would differ", marks=pytest.mark.thorough),
@@ -42,13 +44,15 @@ def test_a_collective_that_would_make_a_result_wrong_is_refused_before_the_first
     ended = on_orch(tmp_path, form)
     assert (ended.code, ended.summary["failure"]["step"]) == (2, 0), ended.output
     assert problem in ended.summary["failure"]["message"]
-    assert "orch torchrun --nproc-per-node 2" in ended.summary["failure"]["message"]
+    assert ("orch torchrun" if form == "broadcast" else "orch torchrun --nproc-per-node 2") in ended.summary["failure"][
+        "message"
+    ]
 
 
 def test_a_collective_whose_effect_is_unknown_causes_a_warning_in_the_job_summary(tmp_path):
     ended = on_orch(tmp_path, "doubtful")
     assert ended.code == 0, ended.output
-    phrases = ["returns its argument", "gather_object()", "broadcast()"]
+    phrases = ["returns its argument", "gather_object()"]
     assert [phrase for phrase in phrases if phrase not in str(ended.summary["warnings"])] == [], ended.output
 
 
@@ -57,6 +61,13 @@ def test_a_broadcast_between_steps_gives_all_workers_the_main_workers_value(tmp_
     assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
     subprocess.run([sys.executable, BROADCASTS], cwd=tmp_path, check=True, timeout=300)
     torch.testing.assert_close(torch.load(tmp_path / "orch" / "result.pt"), torch.load(tmp_path / "result.pt"))
+
+
+@pytest.mark.thorough
+def test_a_broadcast_at_the_top_of_an_epoch_ends_the_job_once_the_workers_values_differ(tmp_path):
+    ended = run_job(tmp_path, BROADCASTS, "at the top", workers=2, shards=2, options=["--coordinators", "1"])
+    assert (ended.code, ended.summary["failure"]["step"]) == (2, 8), ended.output
+    assert "broadcast_object_list() in broadcasts.py:23 has different values" in ended.summary["failure"]["message"]
 
 
 @pytest.mark.thorough

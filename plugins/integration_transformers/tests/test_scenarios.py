@@ -81,6 +81,21 @@ def test_batch_splitting_trials_consume_no_samples_from_a_trainers_second_data_s
     assert "the loss reads the iterator trainer._batches" in found.messages[-1]
 
 
+@pytest.mark.thorough
+def test_every_worker_computes_an_object_that_the_loss_stores_and_that_cannot_be_sent(tmp_path):
+    (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["unsendable object"], ENVIRONMENT).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert "so every worker computes such a batch again" in str(found.messages)
+
+
+@pytest.mark.thorough
+def test_batches_stay_whole_if_a_value_differs_between_equal_passes(tmp_path):
+    (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["unrepeatable value"], ENVIRONMENT).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert not found.is_split(BATCH)
+    assert "trainer.spread differs between equal passes" in found.messages[-1]
+
+
 def test_batches_of_an_accelerate_loop_are_not_split_if_replaying_its_body_would_change_the_result(tmp_path):
     names = ["second stream", "operand before the step", "operand after the step", "skips"]
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, names, ENVIRONMENT)
@@ -88,7 +103,11 @@ def test_batches_of_an_accelerate_loop_are_not_split_if_replaying_its_body_would
 
 
 def test_what_only_a_late_step_shows_is_computed_again_or_ends_the_job(tmp_path):
-    found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, ["zero at first", "after a warm-up"], ENVIRONMENT)
+    names = ["zero at first", "after a warm-up", "late object", "late object, read"]
+    found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, names, ENVIRONMENT)
+    assert "latest is set while the loss is computed, but cannot be sent" in found.pop("late object, read").error
+    unread = found.pop("late object")
+    assert unread.ours == pytest.approx(unread.plain, abs=1e-4), unread.error
     error = found.pop("after a warm-up").error
     assert "of step 22 differs when the batch is divided" in error
     assert "The trial of step 20 has passed, so steps 21 to 22 may be wrong" in error
@@ -112,7 +131,7 @@ def test_a_trainer_splits_batches_with_random_ops_reuses_passes_in_trials_and_re
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
     cycle, folds = found.pop("cycle"), found.pop("folds")
-    del found["after a warm-up"]
+    del found["after a warm-up"], found["late object"], found["late object, read"]
     scenarios.check(found, LOOPS, BATCH)
     assert "itertools.cycle() repeats the batches of the first epoch" in cycle.error
     assert "cannot find its place in the loop over (0.1, 0.2)" in folds.error

@@ -1,6 +1,7 @@
 """Tracking of the collective calls, such as reduce and gather, that a script makes while it computes its loss."""
 
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -10,11 +11,18 @@ import torch
 from torch import Tensor
 
 from orch_adapters.collectives.rank_values import RankValues
-from orch_runtime.api.training import AdapterSession
+from orch_runtime.api.training import AdapterSession, sample_checksum
 
 TESTED_STEPS = (1, 10, 100, 1000, 10_000)  # a warm-up may keep a call's result out of the first losses
 TESTED = "#tested "  # the prefix of the job decision that records that a call has been tested
 GUARD = "torch.distributed.is_initialized"  # it stands for the collectives that it guards
+BETWEEN_PASSES = -1  # in place of a micro-batch's number
+DIFFERENT_VALUES = (
+    "{call} has different values on the ranks or workers, and cannot deliver one to the others at that place: in a "
+    "loop of your own or under Lightning, call it after the optimizer's step, and otherwise use `orch torchrun`"
+)
+
+type Broadcast = tuple[str, int, int, int]  # the call, its micro-batch, its number there, and its value's checksum
 
 _current: Collectives | None = None
 
@@ -39,6 +47,7 @@ class Collectives:
         reached: Descriptions of the collectives that passes have called since :meth:`take_due` last cleared this set.
         has_seen_any: Whether any pass has tried to involve other ranks, even by calling `dist.is_initialized`.
         rank_values: The values, such as the loss, that each rank has computed in this step's finished passes.
+        broadcasts: The broadcasts since the last exchange that have left this worker its own value.
     """
 
     def __init__(self, session: AdapterSession) -> None:
@@ -48,6 +57,9 @@ class Collectives:
         self.reached: set[str] = set()
         self.has_seen_any = False
         self.rank_values = RankValues()
+        self.broadcasts: list[Broadcast] = []
+        self._micro_batch: int | None = 0
+        self._visits: Counter[tuple[str, int]] = Counter()
 
     def activate(self) -> None:
         """Make this object the worker's tracker of collective calls, which `current_collectives` returns."""
@@ -63,17 +75,38 @@ class Collectives:
         return (self._is_computing or self._session.is_before_exchange) and not self._session.is_forked
 
     @contextmanager
-    def computing(self) -> Iterator[None]:
+    def computing(self, micro_batch: int | None) -> Iterator[None]:
         """Handle the script's collective calls in the `with` block as calls made during a forward or backward pass.
 
         Normally a step's passes count as over once the workers have exchanged gradients. But orch sometimes runs
-        further passes after that exchange, to check a result.
+        further passes after that exchange, to check a result. For such a pass, `micro_batch` is None.
         """
         self._is_computing = True
+        self._micro_batch = micro_batch
+        self._visits.clear()
         try:
             yield
         finally:
             self._is_computing = False
+            self._micro_batch = 0
+
+    def note_broadcast(self, call: str, own: object) -> None:
+        """Record that `call` leaves the script its `own` value, which is right only if all ranks have the same one."""
+        micro_batch = self._micro_batch if self.is_in_pass else BETWEEN_PASSES
+        if micro_batch is not None:
+            self._visits[call, micro_batch] += 1
+            self.broadcasts.append((call, micro_batch, self._visits[call, micro_batch], sample_checksum(own, 0)))
+
+    def check_broadcasts(self, of_all_shards: Iterable[Broadcast]) -> None:
+        """End the job if a broadcast that could not be delivered would have changed a value."""
+        first: dict[tuple[str, int, int], int] = {}
+        for call, micro_batch, visit, checksum in of_all_shards:
+            if first.setdefault((call, micro_batch, visit), checksum) != checksum:
+                self._session.refuse(DIFFERENT_VALUES.format(call=call))
+
+    def forget_broadcasts(self) -> None:
+        self.broadcasts.clear()
+        self._visits.clear()
 
     @contextmanager
     def assuming(self, other_ranks: OtherRanks) -> Iterator[None]:

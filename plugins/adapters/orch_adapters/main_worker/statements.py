@@ -410,6 +410,15 @@ class MainStatements:
 
     # ---------------------------------------------------------------- the state for a successor
 
+    @contextmanager
+    def in_trial(self) -> Iterator[None]:
+        """Treat the script's code in the `with` block as an extra pass, which no other worker has to make up for."""
+        self.is_in_trial = True
+        try:
+            yield
+        finally:
+            self.is_in_trial = False
+
     def state_dict(self) -> dict[str, Any]:
         state = {"variables": self._variables.state_dict()} if self.sites else {}
         if self._received is not None:
@@ -576,6 +585,10 @@ class MainStatements:
             file=sys.stderr,
             flush=True,
         )
+        self.return_to_main_checkpoint(names)
+
+    def return_to_main_checkpoint(self, names: str) -> None:
+        """Return to a checkpoint that the last main worker has written, to get the objects `names` back."""
         self._session.repeat_main_code(GlobalStep(max(0, self._journal.passed)), names, is_after_code=True)
 
     def _repeat(self, due: Mapping[str, Any]) -> str:

@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 import webdataset as wds
 from torch import nn
-from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler, TensorDataset
 from torchmetrics.classification import MulticlassF1Score
 from torchmetrics.regression import PearsonCorrCoef
 
@@ -140,6 +140,56 @@ class Buffer(Module):
         self.log("validated", self.validated.clone())
 
 
+class KeepsObjects(Module):
+    """Its hook reads objects that `training_step` has made, and that orch cannot send."""
+
+    def __init__(self):
+        super().__init__()
+        self.latest, self.all, self.calls = None, [], 0
+
+    def more(self, loss, logits, y, batch_idx):
+        self.latest = torch.distributions.Categorical(logits=logits.detach())
+        self.all.append(self.latest)
+        self.calls += 1
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.log("entropy", self.latest.entropy().sum() + len(self.all) + self.calls)
+
+
+class Summed(Module):
+    def more(self, loss, logits, y, batch_idx):
+        return {"loss": loss * len(y)}
+
+
+class Normalized(Module):
+    def __init__(self):
+        super().__init__()
+        self.net.insert(1, nn.BatchNorm1d(8))
+
+
+class Broadcasts(Module):
+    def more(self, loss, logits, y, batch_idx):
+        self.trainer.strategy.broadcast(batch_idx)
+        self.trainer.strategy.broadcast(loss.item() if self.global_step == 5 else 0.0)
+
+
+class Stream(IterableDataset):
+    def __init__(self, data):
+        self.data = data
+
+    def __iter__(self):
+        return iter(self.data)
+
+
+def on_two_devices(*args, **options):
+    """Train on orch only, because plain Lightning would start a second process."""
+    return fit(*args, devices=2, **options) if "orch" in L.Trainer().strategy.strategy_name else {}
+
+
+def as_stream(data):
+    return DataLoader(Stream(data), BATCH)
+
+
 class Anneals(Module):
     weight = 0.0
 
@@ -199,6 +249,11 @@ SCENARIOS = {
     "Pearson": lambda: fit(Pearson),
     "confusion matrix": lambda: fit(Confusion),
     "hook between batches": lambda: fit(Anneals, accumulate_grad_batches=2),
+    "unsendable objects, two batches": lambda: fit(KeepsObjects, accumulate_grad_batches=2),
+    "joined stream": lambda: on_two_devices(Module, as_stream),
+    "joined stream, sum": lambda: on_two_devices(Summed, as_stream),
+    "joined BatchNorm": lambda: on_two_devices(Normalized, sync_batchnorm=True),
+    "broadcasts": lambda: on_two_devices(Broadcasts),
     "buffer": lambda: fit(Buffer),
     "batch sampler": lambda: fit(
         make_loader=lambda data: DataLoader(data, batch_sampler=Shorter(SequentialSampler(data), BATCH, False))

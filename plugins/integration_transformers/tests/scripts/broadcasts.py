@@ -17,8 +17,12 @@ model = torch.nn.Linear(5, 5)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(points, 6))
 for epoch in range(5):
+    factor = [1.0]
+    if "at the top" in sys.argv:
+        factor = [2.0 if epoch == 2 and os.environ["RANK"] == "0" else 1.0]
+        broadcast_object_list(factor)
     for x in loader:
-        accelerator.backward((model(x) - x).square().mean())
+        accelerator.backward((model(x) - x).square().mean() * factor[0])
         optimizer.step()
         optimizer.zero_grad()
     score = torch.zeros(())

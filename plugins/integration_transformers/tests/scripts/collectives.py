@@ -17,7 +17,10 @@ torch.manual_seed(0)
 masks = (torch.arange(9) <= torch.arange(24)[:, None] % 7).float()
 model = torch.nn.Linear(9, 9)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-model, optimizer, loader, held_out = accelerator.prepare(model, optimizer, DataLoader(masks, 4), DataLoader(masks, 4))
+loaders = DataLoader(masks, 4, shuffle=FORM == "doubtful"), DataLoader(masks, 4)
+model, optimizer, loader, held_out = accelerator.prepare(model, optimizer, *loaders)
+if FORM == "doubtful":
+    assert (len(loader), len(held_out)) == (3, 6), "a worker trains one rank's batches, but evaluates all"
 tokens = torch.zeros(())
 seen = []
 for _ in range(2):
@@ -39,6 +42,11 @@ for _ in range(2):
             loss = loss + (errors @ torch.cat(negatives).T).mean()
         elif FORM == "untestable" and is_initialized():
             dist.all_gather_object([None, None], loss.item())
+        elif FORM == "objects":
+            loss = loss / sum(gather_object([count.item()]))
+        elif FORM == "broadcast":
+            loss = loss / broadcast(mean.clone())
+        loss = loss * broadcast(torch.ones(()))  # all ranks have the same value
         guarded_mean = mean.clone()
         if dist.is_initialized():
             dist.all_reduce(guarded_mean, op=dist.ReduceOp.SUM)
@@ -52,10 +60,10 @@ for _ in range(2):
         seen += [early_mean, early_total, per_rank, accelerator.gather(tokens).sum(), accelerator.gather(count)]
         seen += [accelerator.reduce(mean, "sum"), accelerator.gather(mean.repeat(2)), accelerator.reduce(count, "max")]
         seen += [accelerator.gather(mask), accelerator.gather_for_metrics(mask.sum(1)), guarded_mean]
+        seen.append(broadcast(mean.clone(), from_process=1))
         if FORM == "doubtful":
             accelerator.reduce(count + 1, "sum")
             gather_object([os.getpid()])
-            broadcast(mean, from_process=1)
     with torch.no_grad():
         seen.append(torch.cat([accelerator.gather_for_metrics(model(mask)) for mask in held_out]))
 if accelerator.is_main_process:

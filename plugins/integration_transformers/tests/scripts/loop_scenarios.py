@@ -1,6 +1,7 @@
 """Small loops for Accelerate, each with something that a divided batch could get wrong. See test_scenarios.py."""
 
 import itertools
+from decimal import Decimal
 
 import accelerate
 import torch
@@ -343,7 +344,23 @@ def operand(*, is_first):
     return [total, losses, weights(model)]
 
 
+def late_object(*, is_read):
+    """Only a step without a trial makes an object that orch cannot send."""
+    accelerator, model, optimizer, data, _ = begin()
+    for epoch in range(2):
+        for number, (x, y) in enumerate(data):
+            logits = model(x)
+            if (epoch, number) == (0, 5):
+                model.latest = Decimal(logits.sum().item())
+            accelerator.backward(F.cross_entropy(logits, y))
+            optimizer.step()
+            optimizer.zero_grad()
+    return [float(model.latest) if is_read else None, weights(model)]
+
+
 SCENARIOS = {
+    "late object": lambda: late_object(is_read=False),
+    "late object, read": lambda: late_object(is_read=True),
     "second stream": second_stream,
     "operand before the step": lambda: operand(is_first=True),
     "operand after the step": lambda: operand(is_first=False),

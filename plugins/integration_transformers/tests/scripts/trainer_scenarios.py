@@ -1,6 +1,7 @@
 """Small trainings with the Trainer, each with something that a divided batch could get wrong. See test_scenarios.py."""
 
 import time
+from queue import SimpleQueue
 
 import torch
 import torch.nn.functional as F
@@ -15,6 +16,7 @@ from tests.support import scenarios
 from tests.support.scenarios import note_size
 
 BATCH = 9
+_calls = SimpleQueue()  # not a number, whose changes orch would undo
 
 
 def points(count, seed=1):
@@ -52,6 +54,27 @@ class Language(GPT2LMHeadModel):
         super().__init__(GPT2Config(vocab_size=20, n_positions=8, n_embd=8, n_layer=1, n_head=1, **dropout))
         self.transformer.wte.register_forward_pre_hook(lambda _, ids: note_size(len(ids[0])) if self.training else None)
         self.loss_type = "ForCausalLM"
+
+
+class KeepsDistribution(Trainer):
+    def compute_loss(self, model, inputs, return_outputs=False, **_):
+        outputs = model(**inputs)
+        self.latest = torch.distributions.Categorical(logits=outputs["logits"].detach())
+        return (outputs["loss"], outputs) if return_outputs else outputs["loss"]
+
+    def log(self, logs, *args):
+        super().log(logs | {"entropy": self.latest.entropy().sum().item()} if "loss" in logs else logs, *args)
+
+
+class Wobbles(Trainer):
+    """Like a nondeterministic kernel, it gives another loss and spread each time."""
+
+    def compute_loss(self, model, inputs, return_outputs=False, **_):
+        outputs = model(**inputs)
+        _calls.put(None)
+        error = 1e-6 * (_calls.qsize() % 40)
+        self.spread = len(inputs["x"]) ** 2 + 5e4 * error
+        return (outputs["loss"], outputs) if return_outputs else outputs["loss"].double() + error
 
 
 def train(make=Net, data=points, kind=Trainer, callbacks=(), **settings):
@@ -227,6 +250,8 @@ SCENARIOS = {
     "sum": lambda: train(lambda: Net(lambda *both: F.cross_entropy(*both, reduction="sum") / 10)),
     "BatchNorm": lambda: train(lambda: Net(middle=lambda: nn.BatchNorm1d(8)), gradient_accumulation_steps=3),
     "standard deviation": lambda: train(kind=Meters),
+    "unsendable object": lambda: train(kind=KeepsDistribution),
+    "unrepeatable value": lambda: train(kind=Wobbles),
     "dropout": lambda: train(lambda: Net(middle=nn.Dropout)),
     "noise": lambda: train(lambda: Net(middle=Noise)),
     "no room for trials": lambda: train(NoRoomForTrials),
