@@ -1,6 +1,7 @@
 """The transfer of results to the submitting host over loopback, and the decisions about the hosts that have them."""
 
 import os
+import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.output.final_state import Role, judge
 from orch_runtime.frontend.output.job_outcome import describe_end
+from orch_runtime.local.output_record import OutputRecord, Use
 from orch_runtime.local.saved_files import SavedFile
 from orch_runtime.local.temporary_places import may_vanish
 from orch_runtime.protocol.job_summary import summarize
@@ -171,12 +173,85 @@ def test_a_host_that_keeps_failing_to_deliver_results_does_not_block_the_jobs_en
     waiting.finish()
 
 
-@pytest.mark.parametrize(("ran_end", "status"), [(True, JobStatus.FAILED), (False, JobStatus.FINISHED)])
-def test_the_summary_reports_result_files_that_were_lost_with_their_host(lab, ran_end, status):
-    lab.print("h", Holding(False, ("/orch/my model.pt",), has_files=True, ran_end=ran_end).message())
+@pytest.mark.parametrize(("ran_end", "is_saved_again"), [(True, True), (False, False), (False, True)])
+def test_a_file_that_was_lost_with_its_host_fails_the_job_unless_it_was_saved_again(lab, ran_end, is_saved_again):
+    lab.print("h", Holding(False, ("/orch/my model.pt",), ("my model.pt",), ran_end).message())
+    if is_saved_again:
+        lab.host("next")[1].save("my model.pt", 1, 1)
+        lab.sender("next").finish()
     summary = lab.release(dict).added_to(lab.summary())
-    assert summary.status is status
-    assert "/orch/my model.pt" in (summary.failure.message if ran_end else summary.warnings[0])
+    if is_saved_again and not ran_end:
+        assert summary == lab.summary()
+    else:
+        assert summary.status is JobStatus.FAILED
+        assert "my model.pt" in summary.failure.message
+
+
+def run_script(lab, host, slot="w0", setup=(), training=(), unseen=()):
+    """Write files on `host`, given as pairs of name and text, and record them as the worker in `slot` would."""
+
+    def write(files, use):
+        for name, text in files:
+            (path := Path(name).absolute()).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+            if use:
+                record.add(str(path), use | (Use.LOG if name.endswith("log") else Use.NONE))
+
+    lab.host(host)
+    record = OutputRecord(Path(".orch", f"job@{host}", "outputs").absolute(), slot, STARTED_AT, resumes=False)
+    record.add_pause("/", time.time() - 100)
+    write(setup, Use.WRITTEN_IN_SETUP)
+    for name, _ in setup:
+        os.utime(name, (time.time() - 50,) * 2)
+    record.add_training()
+    write(training, Use.WRITTEN | Use.DIRECT)
+    write(unseen, Use.NONE)
+
+
+def delivered(lab):
+    files = (path for path in (lab.root / "project").rglob("*") if path.is_file() and ".orch" not in path.parts)
+    return {str(path.relative_to(lab.root / "project")): path.read_text() for path in files}
+
+
+def test_the_scripts_own_files_are_delivered_but_no_data_set_or_cache(lab):
+    write_empty(lab.host("h")[0], STARTED_AT, 10)
+    Path("train.py").write_text("code")
+    os.utime("train.py", (1, 1))
+    setup = {"config.json": "1", "out/tokenizer/vocabulary": "2", "data/images": "downloaded"}
+    unseen = {"model.safetensors": "4", ".cache/kernel": "compiled"}
+    run_script(lab, "h", setup=setup.items(), training=[("out/model.pt", "3")], unseen=unseen.items())
+    lab.sender("h").finish()
+    expected = {"config.json": "1", "out/tokenizer/vocabulary": "2", "out/model.pt": "3", "model.safetensors": "4"}
+    assert delivered(lab) == expected
+
+
+@pytest.mark.parametrize("slots", [("w0", "w1"), ("w1", "w0")])
+def test_the_main_workers_version_of_a_file_wins(lab, slots):
+    for slot in slots:
+        run_script(lab, slot, slot, training=[("log", f"{slot}\n")])
+        lab.sender(slot).finish()
+    assert delivered(lab) == {"log": "w0\n"}
+
+
+@pytest.mark.parametrize("later", ["head\n3\n", "head\n2\n3\n", "head\n1\n2\n3\n"])
+def test_a_log_that_two_hosts_have_written_in_turn_has_each_row_once(lab, later):
+    for number, text in enumerate(("head\n1\n2\n", later)):
+        run_script(lab, f"h{number}", training=[("log", text)])
+        os.utime("log", (number + 1,) * 2)
+        lab.sender(f"h{number}").finish()
+    assert delivered(lab) == {"log": "head\n1\n2\n3\n"}
+
+
+def test_a_job_fails_if_a_host_vanishes_without_notice_with_the_first_rows_of_a_log(lab, monkeypatch):
+    monkeypatch.setattr(sender, "REPORT_S", 0.01)
+    run_script(lab, "lost", training=[("log", "1\n")])
+    (lost := lab.sender("lost")).watch()
+    wait_until((lab.folder / "agents" / "lost.out").exists, "the report", timeout_s=30)
+    lost._is_sending.set()
+    lost._reporter.join()
+    run_script(lab, "next", training=[("log", "2\n")])
+    lab.sender("next").finish()
+    assert "lost has ended before it had sent log" in lab.release(dict).added_to(lab.summary()).failure.message
 
 
 @pytest.mark.parametrize(

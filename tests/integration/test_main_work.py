@@ -119,6 +119,25 @@ def test_a_file_that_the_interrupted_code_has_read_and_written_back_gets_each_en
     assert torch.load(tmp_path / "done.pt") == [0, 1, 2]
 
 
+@pytest.mark.cold  # as below
+@pytest.mark.thorough
+@pytest.mark.parametrize("test", ["run.is_main", "True"])
+def test_a_row_before_the_backward_pass_fails_the_job_after_its_training(tmp_path, test):
+    script = re.sub("ORCH_WORKER|getpid", "unused", SCRIPT)
+    with start(tmp_path, text=script, before_step=f"if {test}: row(model(x).square().mean().item())") as job:
+        ended = job.finish()
+    assert (ended.code, ended.summary["steps"]) == (1, EPOCHS * STEPS), ended.output
+    assert "writes rows before the backward pass" in ended.summary["failure"]["message"]
+
+
+@pytest.mark.thorough
+def test_rows_behind_a_test_that_orch_does_not_recognize_survive_the_main_worker(tmp_path):
+    after_step = "die(6)\nif '0.' in str(dict(os.environ).get('ORCH_' + 'WORKER')): row(run.step)"
+    ended = run_job(tmp_path, after_step=after_step)
+    assert (ended.code, ended.summary["warnings"]) == (0, []), ended.output
+    assert len(rows(tmp_path)) == len({*rows(tmp_path)}) == EPOCHS * STEPS
+
+
 def test_a_resumed_job_inherits_the_doubt_about_a_files_first_entry(tmp_path):
     for options in ((), ("--resume",)):
         summary = run_job(tmp_path, *options, after_epoch=UPDATE.format(4)).summary

@@ -1,8 +1,10 @@
 """Tests of what happens to a script's files when its code runs again. Each `with job.worker()` is one process."""
 
+import builtins
 import gc
 import glob
 import gzip
+import io
 import json
 import logging.handlers
 import multiprocessing
@@ -25,7 +27,8 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import kept_files, subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
-from orch_runtime.worker.outputs import differences, doubled_rows, shared_logs, updated_files
+from orch_runtime.local.output_record import OutputRecord, Use
+from orch_runtime.worker.outputs import differences, shared_logs, updated_files
 from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
@@ -41,7 +44,7 @@ class Job:
     def __init__(self, folder):
         self.folder, self.warnings, self.started_at, self.resume = folder, [], time.time(), ()
         self.step, self.is_training, self.lives = 0, False, 0
-        self.options, self.flaws = {}, []
+        self.options, self.flaws, self.shard = {}, [], None
 
     @contextmanager
     def worker(self, slot="w0", *, is_killed=False, is_adapted=True):
@@ -57,6 +60,7 @@ class Job:
             process=f"{slot}.{self.lives}",
             local_rank=0,
             generation=0,
+            results="",
         )
         position = ScriptPosition(
             lambda: self.step,
@@ -65,7 +69,8 @@ class Job:
             lambda: self.is_training,
             lambda: True,
             lambda: True,
-            lambda: False,
+            lambda: self.shard,
+            lambda: (self.step / 7 + 0.1, self.step / 7 + 0.2),
         )
         self.outputs = outputs = ScriptOutputs(
             setting, position, self.warnings.append, lambda text, files: self.flaws.append(text), restart
@@ -86,7 +91,10 @@ class Job:
         self.step, self.is_training = step, True
         point = Point(step, 0, place)
         self.outputs.reach(point, is_announced=True)
+        is_arriving = self.outputs._is_in_setup
         self.outputs.arrive(point)
+        if is_arriving:
+            self.outputs.meet_others()
         if self.outputs.main_progress is not None:
             self.outputs.main_progress.reach(point)
 
@@ -102,6 +110,9 @@ class Job:
 def job(tmp_path, monkeypatch):
     for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
         monkeypatch.setattr(os, name, getattr(os, name))  # so that hiding is undone
+    for module in (builtins, io):
+        monkeypatch.setattr(module, "open", module.open)
+    monkeypatch.setattr(differences, "_mentions", lambda _: False)  # it would search the tests' modules
     (folder := tmp_path / ".orch" / "job").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     job = Job(folder)
@@ -315,12 +326,40 @@ def test_a_restarted_scripts_initial_save_does_not_overwrite_the_trained_model(t
     assert "out/model.pt.set-up-1" in trained.warnings[0]
 
 
-def test_lines_that_startup_code_appends_again_after_a_restart_are_kept_and_reported(trained):
+@pytest.mark.parametrize("slot", ["w0", "w1"])
+def test_a_line_that_a_later_setup_appends_again_is_in_the_log_once(job, slot):
+    with job.worker(is_killed=True):
+        append("log", "10:00:00 started\n")
+        job.reach(0)
+        append("log", "row\n")
+        job.reach(1)
+    with job.worker(slot):
+        append("log", "10:05:31 started\n")
+        job.reach(1)
+    assert (read("log"), job.warnings, job.flaws) == ("10:00:00 started\nrow\n", [], [])
+
+
+def test_a_new_line_of_a_later_setup_stays(trained):
     with trained.worker():
-        append("out/log", "started\n")
+        append("out/log", "header\nresumed\n")
         trained.train()
-    assert read("out/log") == "header\n1\nstarted\n"
-    assert "out/log" in trained.warnings[0]
+    assert (read("out/log"), trained.warnings) == ("header\n1\nresumed\n", [])
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_what_all_first_workers_append_in_their_setup_is_there_once_or_fails_the_job(job, is_read):
+    Path("log").write_text("header\n")  # of an earlier job
+    with job.worker(is_killed=True) as outputs:
+        append("log", "header\n-\n-\n")
+        read("log") if is_read else None
+        with unobserved():
+            for slot in ("w1", "w2"):
+                other = OutputRecord(outputs._folder, slot, job.started_at, resumes=False)
+                other.add_writer(os.path.abspath("log"), "set-up", f"{os.path.getsize('log')} {slot}.1")
+                append("log", "header\n-\n-\n")
+        job.reach(0)
+    assert read("log") == "header\n" + "header\n-\n-\n" * (3 if is_read else 1)
+    assert ["appended the same data to log" in text for text in job.flaws] == [True] * is_read
 
 
 def test_a_resumed_script_that_calls_orch_directly_may_truncate_its_own_log_file(job):
@@ -616,27 +655,95 @@ def test_a_survivor_that_repeats_a_call_of_the_main_worker_may_create_its_folder
                 os.mkdir("epoch-1")
 
 
-def test_a_warning_lists_the_logs_to_which_repeated_steps_write_again(job):
-    for job.step in (9, 4):
+@pytest.mark.parametrize(("row", "is_twice"), [("step 5\n", True), ("step 5 took 2 s\n", False)])
+def test_a_log_that_keeps_the_rows_of_repeated_steps_fails_the_job_if_it_has_them_twice(job, row, is_twice):
+    for job.step, text in ((9, "step 5\n"), (4, row)):
         with job.worker():
             job.train()
-            append("log", "row\n")
-    assert job.warnings == ["the steps after step 4 run again, so log may have their lines twice"]
+            append("log", text)
+    assert ["from log, which now has them twice" in text for text in job.flaws] == [True] * is_twice
+    assert ["may have their lines twice" in text for text in job.warnings] == [True] * (not is_twice)
 
 
-@pytest.mark.parametrize(("name", "expected"), [("rows", "several workers write rows"), ("rows-{}", "rows-0, rows-1")])
-def test_a_warning_lists_the_files_that_several_workers_write(job, monkeypatch, name, expected):
-    monkeypatch.setattr(differences, "_group_test", str)  # it would search the modules that other tests have imported
+@pytest.mark.parametrize(("row", "is_common", "fails"), [("1", True, True), ("1", False, False), ("{}", True, False)])
+def test_a_job_fails_if_its_workers_append_the_same_rows_in_common_code(job, row, is_common, fails):
+    for rank in range(2):
+        with job.worker(f"w{rank}") as outputs:
+            outputs.is_same_on_all = lambda: is_common
+            job.train()
+            append("rows", f"{row.format(rank)}\n")
+    assert (["the same rows to rows" in text for text in job.flaws], job.warnings) == ([True] * fails, [])
+
+
+def test_a_notice_lists_the_files_that_are_written_per_rank(job):
     for rank in range(2):
         with job.worker(f"w{rank}"):
             job.train()
-            append(name.format(rank), "row\n")
-    assert [text.startswith(expected) for text in job.warnings] == [True]
+            append(f"rows-{rank}", "row\n")
+    assert [text.startswith("rows-0, rows-1") for text in job.warnings] == [True]
+
+
+def as_script(source, **names):
+    exec(source, {"__name__": "__main__", "torch": torch, **names})
+
+
+@pytest.mark.parametrize("slot", ["w0", "w1"])
+@pytest.mark.parametrize(
+    ("write", "wrong"),
+    [
+        ("with open('rows', 'a') as file: print('loss', value, file=file)", "rows"),
+        ("print('loss', value, file=log)", "log"),
+        ("torch.save(value, 'outputs.pt')", "outputs.pt"),
+        ("torch.save('weights', 'model.pt')", ""),
+        ("value or print('a single notice', file=log)", ""),
+    ],
+)
+def test_a_file_that_each_pass_of_a_trial_writes_fails_the_job(job, slot, write, wrong):
+    with job.worker(is_killed=True), open("log", "w"):
+        job.reach(0)
+    with job.worker(slot, is_adapted=False) as outputs, open("log", "w") as log:
+        job.reach(0)
+        with outputs.in_trial():
+            for value in (0.0, 0.5, 0.25):
+                as_script(write, value=value, log=log)
+    assert [f"writes {wrong} before the backward pass" in text for text in job.flaws] == [True] * bool(wrong)
+
+
+@pytest.mark.parametrize(("steps", "fails"), [((7, 7), True), ((7, 8), False)])
+def test_rows_that_two_shards_of_one_step_append_fail_the_job(job, steps, fails):
+    for shard, step in enumerate(steps):
+        with job.worker(f"w{shard}", is_adapted=False) as outputs:
+            job.reach(step)
+            with outputs.in_trial():
+                job.shard = shard
+            as_script("with open('rows', 'a') as file: print(shard, file=file)", shard=shard)
+            job.shard = None
+    assert ["writes rows before the backward pass" in text for text in job.flaws] == [True] * fails
+
+
+@pytest.mark.parametrize(("offset", "fails"), [(0.1, True), (0.2, False)], ids=["shard", "batch"])
+def test_a_main_workers_log_with_the_loss_of_its_own_shard_fails_the_job(job, offset, fails):
+    with job.worker(is_adapted=False) as outputs, open("log", "w") as log:
+        job.reach(0)
+        with outputs.in_trial():
+            pass
+        for step in range(1, 4):
+            print(f"loss {step / 7 + offset:.4f}", file=log)
+            job.reach(step)
+    assert ["writes log before the backward pass" in text for text in job.flaws] == [True] * fails
+
+
+def test_a_job_whose_files_ray_will_delete_fails(job, monkeypatch):
+    (cache := Path("runtime_resources/working_dir_files/package")).mkdir(parents=True)
+    monkeypatch.chdir(cache)
+    with job.worker():
+        job.train()
+        torch.save(1, "model.pt")
+    assert [text.startswith("Ray will delete model.pt") for text in job.flaws] == [True]
 
 
 @pytest.mark.parametrize("first", ["w0", "w1"])
-def test_a_second_worker_cannot_append_the_same_rows_in_a_scripts_own_loop(job, monkeypatch, first):
-    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)  # it would search the tests' modules
+def test_a_second_worker_cannot_append_the_same_rows_in_a_scripts_own_loop(job, first):
     with job.worker(first, is_adapted=False):
         job.train()
         append("rows", "row\n")
@@ -676,8 +783,7 @@ def replace_table(row):
         (replace_table, True, "is_main_process"),
     ],
 )
-def test_a_second_worker_cannot_read_and_rewrite_the_same_table(job, monkeypatch, update, is_adapted, remedy):
-    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+def test_a_second_worker_cannot_read_and_rewrite_the_same_table(job, update, is_adapted, remedy):
     Path("table").write_text("head\n")
     with job.worker("w0", is_adapted=is_adapted):
         job.train()
@@ -689,8 +795,7 @@ def test_a_second_worker_cannot_read_and_rewrite_the_same_table(job, monkeypatch
     assert Path("table").read_text() == "head\nrow\n"
 
 
-def test_a_worker_cannot_read_and_rewrite_a_table_that_another_has_just_created(job, monkeypatch):
-    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+def test_a_worker_cannot_read_and_rewrite_a_table_that_another_has_just_created(job):
     with job.worker("w1", is_adapted=False):
         job.train()
         Path("table").write_text("row\n")
@@ -700,8 +805,7 @@ def test_a_worker_cannot_read_and_rewrite_a_table_that_another_has_just_created(
             rewrite_table("row\n")
 
 
-def test_all_workers_may_write_a_file_that_does_not_depend_on_its_earlier_content(job, monkeypatch):
-    monkeypatch.setattr(doubled_rows, "tells_workers_apart", lambda: False)
+def test_all_workers_may_write_a_file_that_does_not_depend_on_its_earlier_content(job):
     for slot in ("w0", "w1"):
         with job.worker(slot, is_adapted=False):
             job.train()
@@ -712,17 +816,14 @@ def test_all_workers_may_write_a_file_that_does_not_depend_on_its_earlier_conten
     assert Path("latest").read_text() == "begun and ended 2"
 
 
-def test_files_that_all_workers_save_at_every_step_cause_only_one_warning(job, monkeypatch):
-    monkeypatch.setattr(differences, "_group_test", lambda: "train.py:1")
-    for step in range(4):
-        for slot in ("w0", "w1"):
-            with job.worker(slot):
-                job.train()
-                os.makedirs(f"out/step-{step}", exist_ok=True)
-                for name in ("model", "optimizer", "scheduler"):
-                    torch.save(step, f"out/step-{step}/{name}.pt")
-        job.start_again(resumes=True)
-    assert {text.partition(". ")[0] for text in job.warnings} == {"workers besides the main one write out/"}
+def test_rows_behind_a_test_of_the_process_group_fail_the_job_but_saves_do_not(job, monkeypatch):
+    monkeypatch.setattr(differences, "_mentions", lambda pattern: pattern is differences.GROUP_TEST)
+    for slot in ("w0", "w1"):
+        with job.worker(slot):
+            job.train()
+            torch.save(1, "model.pt")
+            append("rows", "1\n")
+    assert (["the same rows to rows:" in text for text in job.flaws], job.warnings) == ([True], [])
 
 
 def test_a_file_that_one_worker_writes_on_behalf_of_the_job_causes_no_warning(job):
@@ -849,13 +950,16 @@ def test_a_second_output_folder_is_named_although_another_worker_has_created_it(
     ]
 
 
-def test_a_redirected_link_is_named_if_no_framework_shows_the_right_target(job):
-    for number in range(2):
-        with job.worker(is_killed=True, is_adapted=False):
-            start_numbered_run(number)
-            job.train()
-    assert os.readlink("runs/latest") == "1"
-    assert "has redirected the link runs/latest" in job.warnings[0]
+def test_a_link_leads_to_the_main_workers_folder_if_no_framework_shows_the_right_target(job):
+    with job.worker(is_adapted=False):
+        start_numbered_run(0)
+        job.train()
+        with unobserved():  # as another worker's set-up does it
+            start_numbered_run(1)
+            OutputRecord(job.outputs._folder, "w1", job.started_at, resumes=False).add_link(
+                os.path.abspath("runs/latest"), "1"
+            )
+    assert (os.readlink("runs/latest"), job.warnings) == ("0", [])
 
 
 # ---------------------------------------------------------------- training without a main worker
@@ -1034,8 +1138,9 @@ def test_a_log_that_the_job_shares_with_another_program_loses_no_row(job, style)
     job.start_again(resumes=True)
     with job.worker(is_adapted=False):
         job.reach(1)
-    assert read("log").split() == ["header", "0", "1", "foreign", "2", "3"]
-    assert job.warnings == ["the steps after step 1 run again, so log may have their lines twice"]
+        append("log", "1\n")
+    assert read("log").split() == ["header", "0", "1", "foreign", "2", "3", "1"]
+    assert ["from log, which now has them twice" in text for text in job.flaws] == [True]
 
 
 def test_a_read_before_a_joiners_first_point_does_not_keep_later_returns_from_removing_rows(job):
@@ -1206,11 +1311,6 @@ def test_an_update_that_a_full_disk_has_left_unrecorded_is_not_doubled_silently(
     assert {*job.flaws} == {UPDATED_TWICE}
 
 
-@pytest.fixture
-def is_one_script(monkeypatch):
-    monkeypatch.setattr(shared_logs, "tells_workers_apart", lambda: False)  # it would search the tests' modules
-
-
 def log_with(handler, job, name):
     with closing(handler):
         handler.emit(logging.makeLogRecord({"msg": f"{name}-begins"}))
@@ -1219,7 +1319,6 @@ def log_with(handler, job, name):
         job.reach(1)
 
 
-@pytest.mark.usefixtures("is_one_script")
 @pytest.mark.parametrize("options", [{"mode": "w"}, {"mode": "a"}, {"delay": True}])
 def test_the_lines_that_another_worker_logs_to_the_main_workers_file_go_to_the_jobs_folder(job, options):
     for slot in ("w0", "w1"):
@@ -1247,6 +1346,33 @@ def test_workers_that_the_script_tells_apart_share_a_log_if_they_append_to_it(jo
     assert read("log").split() == ["w0-begins", "w0-trains", *others]
 
 
+@pytest.mark.parametrize(("main_logs", "lines"), [(True, ["w0"]), (False, ["w1"])])
+def test_a_handler_that_another_worker_opens_first_in_training_leaves_the_log_to_the_main_worker(job, main_logs, lines):
+    with job.worker("w1", is_adapted=False) as outputs:
+        job.reach(0)
+        with closing(logging.FileHandler("log")) as handler:
+            handler.emit(logging.makeLogRecord({"msg": "w1"}))
+            job.reach(1)
+            with unobserved():
+                if main_logs:
+                    append("log", "w0\n")
+                    main = OutputRecord(outputs._folder, "w0", job.started_at, resumes=False)
+                    main.add(os.path.abspath("log"), Use.WRITTEN)
+            job.reach(2)
+            assert read("log").split() == lines
+
+
+def test_a_worker_that_reaches_its_loop_before_the_main_worker_leaves_the_log_to_it(job):
+    with job.worker("w1") as outputs, open("log", "a") as log:
+        job.train()
+        with unobserved():
+            main = OutputRecord(outputs._folder, "w0", job.started_at, resumes=False)
+            main.add(os.path.abspath("log"), Use.WRITTEN_IN_SETUP)
+        outputs.meet_others()
+        log.write("row\n")
+    assert read("log") == ""
+
+
 def test_another_workers_handler_does_not_rotate_the_main_workers_files(job):
     with job.worker("w0"):
         log_with(logging.FileHandler("log"), job, "w0")
@@ -1255,8 +1381,8 @@ def test_another_workers_handler_does_not_rotate_the_main_workers_files(job):
     assert (glob.glob("log*"), read("log").split()) == (["log"], ["w0-begins", "w0-trains"])
 
 
-@pytest.mark.parametrize(("mode", "rows"), [("a", ["w0"]), ("a+", ["w0", "w1"])])
-def test_a_file_that_the_setups_leave_open_gets_the_main_workers_rows_unless_it_is_read_too(job, mode, rows):
+@pytest.mark.parametrize(("mode", "rows"), [("a", ["w0"]), ("a+", ["w0"])])
+def test_a_file_that_the_setups_leave_open_gets_the_main_workers_rows(job, mode, rows):
     for slot in ("w0", "w1"):
         with job.worker(slot), open("rows", mode) as file:
             job.reach(0)
@@ -1326,6 +1452,17 @@ def test_a_call_of_run_once_that_another_worker_repeats_leaves_one_row(job):
             with outputs.for_job(), outputs.attempt("once", call):
                 append("log", row)
     assert read("log") == "3\n7\n"
+
+
+@pytest.mark.parametrize("calls", [(3, 7, 7), (3, 3, 7)])
+def test_a_call_of_run_once_that_another_worker_repeats_updates_a_table_once(job, calls):
+    update = "old = table.read_text() if table.exists() else ''; table.write_text(f'{old}{call} ')"
+    for number, call in enumerate(calls):
+        with job.worker(f"w{number}", is_adapted=False, is_killed=True) as outputs:
+            job.train()
+            with outputs.for_job(), outputs.attempt("once", call):
+                as_script(update, table=Path("table"), call=call)
+    assert read("table") == "3 7 "
 
 
 def test_repeated_code_can_delete_the_file_that_it_has_deleted_before(job):

@@ -216,7 +216,8 @@ class TrialSchedule:
         shared = SharedTrial(self._run, trial, passes, may_keep_whole=not self._layout.ranks)
         with self._main_statements.in_trial():
             shared.compare_workers(is_new=not self._is_compared)
-            after = self._evidence[self.site] = shared.run(before, self._step_passes)
+            with self._session.outputs.in_trial():
+                after = self._evidence[self.site] = shared.run(before, self._step_passes)
         self._is_compared = True
         self._step_passes = {}
         if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:

@@ -27,6 +27,7 @@ class Worker:
             folder=folder / "job",
             spec=SimpleNamespace(name="job"),
             decisions=SimpleNamespace(began_at=1.0),
+            outputs=SimpleNamespace(),
             is_main=is_main,
             steps_applied=0,
         )

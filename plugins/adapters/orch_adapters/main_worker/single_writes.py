@@ -35,7 +35,8 @@ PATCH = Patch(
     reason="Discards what a script for one process adds to a file, on all workers but one.",
     off="--no-integrations",
 )
-PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "jsonlines")  # they open what their caller names
+# These packages open what their caller names.
+PASS_ON = ("pandas", "numpy", "pathlib", "codecs", "gzip", "bz2", "lzma", "fsspec", "jsonlines")
 LOADS_SAMPLES = ("torch.utils.data.", "orch_runtime.worker.data.", "orch_streams.")
 CREATED = "created"  # a folder with notes that say in which step the main worker, or another, has created a file
 PATIENCE_S = 2.0  # for another worker that is writing a file
@@ -51,6 +52,7 @@ def discard_while(
     """
     if session.folder is None:
         return
+    session.outputs.is_same_on_all = is_same_on_all
     training_thread = threading.get_native_id()  # a forked process has another one
     files = _StandIns(session, outputs_folder(session.folder, session.spec.name) / CREATED, discarded)
 

@@ -3,6 +3,7 @@
 :mod:`orch_runtime.protocol.checkpoint.ancestry` uses this history to decide what to resume from and what to delete.
 """
 
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
@@ -11,9 +12,12 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_runtime.checkpoints import doubts, manifests, starts
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.known_damage import KnownDamage
+from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.protocol.checkpoint.ancestry import Runs
 from orch_runtime.protocol.checkpoint.manifest_types import Manifest
 from orch_runtime.protocol.checkpoint.records import Entry, Start, Trust
+
+STORED = re.compile(rf"\.?[0-9a-f]{{11}}-|{POOL.rstrip('/')}(/|$)")  # a run's checkpoints and records, and the pool
 
 
 def read(store: CheckpointStore) -> Runs:

@@ -52,7 +52,8 @@ def outputs_folder(host_folder: Path, job: str) -> Path:
     it is inside this host's own `host_folder`.
     """
     shared = host_folder.with_name(job)  # each host has a folder of its own beside it
-    return (shared if shared.is_dir() else host_folder) / FOLDER
+    is_shared = shared.is_dir() and not (host_folder / FOLDER).is_dir()  # checkpoints create `shared` on any host
+    return (shared if is_shared else host_folder) / FOLDER
 
 
 class KeptFiles:

@@ -24,13 +24,15 @@ NEVER: Call = (0, -2, 0)
 
 @dataclass(frozen=True, slots=True)
 class SavedFile:
-    """A file that ``run.save`` has written on one host."""
+    """A file that the script has written on one host, with ``run.save`` or by itself."""
 
     path: str  # absolute
     relative: str  # to the workers' directory, or "" if the file is outside of it
     call: Call
     size: int
     modified_ns: int
+    is_copy: bool = False  # another worker than the main one has written it, whose version counts if it has one
+    is_log: bool = False  # an earlier host may have its first rows
 
 
 def record_of(job_folder: Path, target: Path) -> Path:

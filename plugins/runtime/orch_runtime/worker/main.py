@@ -170,6 +170,8 @@ def activate_integrations(session: Session) -> None:
             installed.prepare_program(name, installed_script.package)
         imports.after(name, partial(installed.integrate, name, imports.after))
     split_by_rank.install(imports.after)
+    if not (session.is_main or session.setting.spec.per_worker_batches):
+        session.trackers.install(imports.after)
     imports.install()
 
 

@@ -153,6 +153,7 @@ def run(wanted: Joining, *, fills_host: bool = False, local_coordinator: Path | 
         duties = Duties(ports, partial(make_launcher, job), duty, None if earlier is None else earlier.coordinators)
         results = ResultSender(job, claimed.path, wanted.name, _print) if is_launched else None
         if results is not None:
+            results.watch()
             stack.callback(results.finish)
         local = None if local_coordinator is None else LocalJob(local_coordinator, _print)
 

@@ -43,7 +43,7 @@ class Holding:
 
     is_delivered: bool
     places: tuple[str, ...] = ()  # some of their paths on that host
-    has_files: bool = False  # of ``run.save``
+    files: tuple[str, ...] = ()  # some of the script's, relative to its directory if they are inside it
     ran_end: bool = False  # its main worker has completed the script, so no other host need have the same files
 
     def message(self) -> str:

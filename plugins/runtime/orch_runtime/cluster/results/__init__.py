@@ -1,7 +1,7 @@
 """The transfer of a job's results from the workers' hosts to the host where the user ran `orch run --on`.
 
 A remote host's disk may vanish when the job ends. So before an agent exits, it offers the last checkpoint, the best
-checkpoint and the files written with ``run.save``. It also offers any checkpoint that was saved locally because writing
+checkpoint and the script's own files. It also offers any checkpoint that was saved locally because writing
 to the job's checkpoint store failed.
 
 The user's host downloads the files that it lacks, from one agent at a time. New workers that have no training state can

@@ -5,7 +5,7 @@ The hosts are released only afterwards.
 
 import logging
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.cluster_state import ClusterState
@@ -34,6 +34,7 @@ class Undelivered:
     holdings: Mapping[str, Holding] = field(default_factory=dict)
     holders: Sequence[str] = ()  # those hosts that still run, and so must not be removed
     unheard: str = ""  # the main worker's host, if it has ended without any report
+    complete_files: Collection[str] = ()  # that other hosts have sent
 
     def added_to(self, summary: Summary) -> Summary:
         """Return the job's `summary` with warnings about files that were not copied back from remote hosts.
@@ -41,20 +42,20 @@ class Undelivered:
         If a needed file is missing, the summary is marked as failed.
         """
         for host, holding in self.holdings.items():
-            places = ", ".join(holding.places)
+            lost = [file for file in holding.files if holding.ran_end or file not in self.complete_files]
             if host in self.holders:
                 text = (
                     f"the results on {host} have not reached this host, so orch leaves the job's hosts running: copy "
-                    f"{places} from there, and then remove the hosts"
+                    f"{', '.join(holding.places)} from there, and then remove the hosts"
                 )
-            elif holding.has_files:
-                text = f"{host} has ended before it had sent the files of run.save, so some may be missing: {places}"
+            elif lost:
+                text = f"{host} has ended before it had sent {', '.join(lost)}: write the script's files to a volume"
             else:
                 continue  # `final_state` decides whether a checkpoint is missing
-            failed = final_state.failed(summary, text) if host in self.holders or holding.ran_end else summary
+            failed = final_state.failed(summary, text)
             summary = replace(summary, warnings=(*summary.warnings, text)) if failed is summary else failed
         if self.unheard:
-            text = f"{self.unheard} has ended without a report on its results, so files of run.save may be missing"
+            text = f"{self.unheard} has ended without a report on its results, so the script's files may be missing"
             summary = replace(summary, warnings=(*summary.warnings, text))
         return summary
 
@@ -81,7 +82,7 @@ def await_hosts(
         is_expected = holders or (unheard and (running is None or unheard in running))
         since = time.monotonic() if receiver.is_busy else since
         if running == [] or time.monotonic() >= since + wait_s + (RESULTS_WAIT_S if is_expected else 0.0):
-            return Undelivered(held, holders, unheard)
+            return Undelivered(held, holders, unheard, {*receiver.complete_files})
         time.sleep(POLL_S)
 
 

@@ -1,10 +1,12 @@
 """The copying of one remote host's checkpoints and saved files to the submitting host."""
 
 import os
+import re
 import shutil
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -25,21 +27,22 @@ from orch_runtime.rpc.submit_host_store import FILE, Delivery
 
 FILES = "files"  # in the job's folder: saved files that have no place in the job's directory
 REPLACED = "replaced"  # in the job's folder: for each run, the files whose place its saved files have taken
-RECEIVED = "received.json"  # in the job's folder: the files of ``run.save`` that have arrived, in all runs
+RECEIVED = "received.json"  # in the job's folder: the script's files that have arrived, in all runs
 PIECE = 8 << 20
 PROGRESS_S = 10.0
 
 
 class _Received(NamedTuple):
-    """The record of a ``run.save`` file that has been copied to the submitting host."""
+    """The record of a file of the script that has been copied to the submitting host."""
 
     run: str
     call: Call
     stamp: tuple[int, int] | None  # size and modification time, which show that orch wrote the file
+    is_copy: bool = False
 
 
 def directory_for_files(job_folder: Path, directory: str) -> Path:
-    """Return the local folder into which to copy the files that remote workers have written with ``run.save``.
+    """Return the local folder into which to copy the files that remote workers have written.
 
     Normally this is `directory`, where the job was started. If that is a temporary copy made by Ray, a subfolder of
     `job_folder` is used instead.
@@ -64,14 +67,22 @@ class Intake:
         self._run = run_id(job.started_at)
 
     def take(self) -> None:
-        """Copy the remote host's checkpoints that are missing here, and then the files written with ``run.save``.
+        """Copy the remote host's checkpoints that are missing here, and then the script's files.
 
         Checkpoints come first, because a resumed job could recreate the files. Raises OSError or OrchError.
         """
         if taken := [name for name in self._delivery.checkpoints if self._take_checkpoint(name)]:
             self._tidy(taken)
-        for index, file in enumerate(self._delivery.files):
-            self._take_file(f"{FILE}{index}", file)
+        received = self._received()
+        copied: list[Path] = []
+        try:
+            for index, file in enumerate(self._delivery.files):
+                copied += filter(None, [self._take_file(f"{FILE}{index}", file, received)])
+        finally:
+            if copied:
+                write_atomically(self._path / RECEIVED, msgspec.json.encode(received))
+                further = f" and {len(copied) - 1} more" if copied[1:] else ""
+                self._announce(f"{self._delivery.host} has sent {copied[0]}{further}")
 
     def _take_checkpoint(self, name: str) -> bool:
         spec = self._job.spec
@@ -101,31 +112,36 @@ class Intake:
                 manifests.delete(store, name)
         tensor_pool.Sweeper(store).sweep()
 
-    def _take_file(self, key: str, file: SavedFile) -> None:
+    def _take_file(self, key: str, file: SavedFile, received: dict[str, _Received]) -> Path | None:
+        """Copy `file` unless a later version is here, and return its new place."""
         inside = Path(file.relative or file.path.lstrip("/"))
         if inside.is_absolute() or ".." in inside.parts:
             raise MalformedMessage(f"{inside} is not a path inside a folder")
         root = directory_for_files(self._path, self._job.directory) if file.relative else self._path / FILES
         target = root / inside
-        received = self._received()
         earlier = received.get(str(target))
         if earlier is not None and (earlier.run, earlier.call) >= (self._run, file.call):
-            return
+            return None
+        if earlier is not None and file.is_copy and not earlier.is_copy:
+            return None
         if _stamp(target if file.relative else Path(file.path)) == (file.size, file.modified_ns):
-            return  # both hosts share that folder
+            return None  # both hosts share that folder
         progress = self._progress(file.path, file.size)
 
+        is_same_job = earlier is not None and (earlier.run == self._run or bool(self._job.spec.resume))
+        is_continued = file.is_log and is_same_job and earlier is not None and not earlier.is_copy and target.exists()
+
         def copy(output: IO[bytes]) -> None:
-            for start in range(0, file.size, PIECE):
-                progress(output.write(self._source.get(key, start, start + PIECE)))
-            if target.exists() and (earlier is None or earlier.stamp != _stamp(target)):
+            pieces = (self._source.get(key, start, start + PIECE) for start in range(0, file.size, PIECE))
+            for piece in [_joined(target.read_bytes(), b"".join(pieces))] if is_continued else pieces:
+                progress(output.write(piece))
+            if target.exists() and (earlier is None or earlier.stamp != _stamp(target) or is_continued):
                 self._keep(target, self._path / REPLACED / self._run / inside)
 
         target.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(target, copy)
-        received[str(target)] = _Received(self._run, file.call, _stamp(target))
-        write_atomically(self._path / RECEIVED, msgspec.json.encode(received))
-        self._announce(f"{inside} is copied from {self._delivery.host} to {target}")
+        received[str(target)] = _Received(self._run, file.call, _stamp(target), file.is_copy)
+        return target
 
     def _keep(self, file: Path, kept: Path) -> None:
         """Back up the local `file` at the path `kept`, before a file from a remote host replaces it.
@@ -159,6 +175,19 @@ class Intake:
                 self._announce(f"copying {what} from {self._delivery.host}: {sized(done)} of {sized(size)}")
 
         return count
+
+
+def _joined(old: bytes, new: bytes) -> bytes:
+    """Return a log that one host has begun and another has continued, with its header and repeated rows only once."""
+    if new.startswith(old) or b"\0" in old + new:
+        return new
+    pairs = zip(old.splitlines(keepends=True), new.splitlines(keepends=True), strict=False)
+    header = sum(len(line) for line, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    rest = new[header:]
+    first_row = re.escape(rest.partition(b"\n")[0])
+    starts = (match.start() for match in re.finditer(b"^" + first_row, old, re.MULTILINE))
+    overlap = next((start for start in starts if start >= header and rest.startswith(old[start:])), len(old))
+    return old[:overlap] + rest
 
 
 def _open(place: Path | str) -> CheckpointStore:

@@ -49,6 +49,7 @@ class ResultReceiver:
         self._delivered_at = -math.inf
         self._failures = Counter[str]()  # by host
         self.delivered: set[str] = set()  # the hosts whose results have arrived
+        self.complete_files: set[str] = set()  # named as in `Holding.files`: they replace any host's earlier version
         self._stop: Callable[[], None] = lambda: None
         self.address = ""  # ``host:port``, or "" while it does not listen
 
@@ -145,6 +146,7 @@ class ResultReceiver:
                 Intake(self._job, self._path, delivery, source, self._announce).take()
                 self._delivered_at = time.monotonic()
                 self.delivered.add(delivery.host)
+                self.complete_files.update(file.relative or file.path for file in delivery.files if not file.is_log)
             except (OSError, OrchError, KeyError) as error:
                 why_not = str(error) or type(error).__name__
                 self._failures[delivery.host] += 1

@@ -16,6 +16,7 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.checkpoints import local_copies, manifests, runs
 from orch_runtime.checkpoints.combined_store import CombinedStore
 from orch_runtime.cluster.output.status_lines import Holding
+from orch_runtime.cluster.results import script_files
 from orch_runtime.local import saved_files
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.local.saved_files import SavedFile
@@ -27,6 +28,8 @@ from orch_runtime.rpc.submit_host_store import FILE, VARIABLE, Delivery
 KEPT_S = 24 * 3600.0  # how long a host that has the only copy of a result waits for the submitting host
 AGAIN_S = 2.0
 PLACES_SHOWN = 4
+FILES_REPORTED = 8
+REPORT_S = 5.0  # between two looks at the files that a sudden loss of this host would destroy
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +48,20 @@ class ResultSender:
         self._announce = announce
         self.address = os.environ.get(VARIABLE, "")  # changes if the submitting host moves
         self._thread: threading.Thread | None = None
+        self._is_sending = threading.Event()
+        self._reporter = threading.Thread(target=self._report_files, name="orch-files-at-risk", daemon=True)
+
+    def watch(self) -> None:
+        """Keep the submitting host informed about the script's files, so that it notices if they vanish unsent."""
+        if self.address and hosts_vanish(self._job.spec):
+            self._reporter.start()
+
+    def _report_files(self) -> None:
+        reported = Holding(False)
+        while not self._is_sending.wait(REPORT_S):
+            files = script_files.recorded(self._job, self._path)
+            if (holding := _holding(files, (), ran_end=False)) != reported:
+                self._announce((reported := holding).message())
 
     def start(self, *, ran_end: bool = False) -> None:
         """Start sending this host's checkpoints and saved files in a background thread.
@@ -64,6 +81,9 @@ class ResultSender:
 
     def _run(self, ran_end: bool) -> None:
         reset_priority()
+        self._is_sending.set()
+        if self._reporter.is_alive():
+            self._reporter.join()
         try:
             self._deliver(ran_end)
         except Exception as error:  # the submitting host reports what it lacks
@@ -78,12 +98,10 @@ class ResultSender:
         names = sorted(
             {name for checkpoints in held.values() for name in checkpoints}, key=manifests.age_of, reverse=True
         )
-        saved = [file.path for file in files if may_vanish(self._job, Path(file.path))]
-        at_risk = [
-            place for place, checkpoints in held.items() if checkpoints and may_vanish(self._job, Path(place))
-        ] + saved
-        if at_risk:
-            self._announce(Holding(False, tuple(at_risk[:PLACES_SHOWN]), bool(saved), ran_end).message())
+        folders = [place for place, checkpoints in held.items() if checkpoints and may_vanish(self._job, Path(place))]
+        holding = _holding([file for file in files if may_vanish(self._job, Path(file.path))], folders, ran_end=ran_end)
+        if at_risk := bool(holding.places):
+            self._announce(holding.message())
         if names or files:
             send = Retrying(
                 retry=retry_if_exception_type(OSError),
@@ -98,15 +116,14 @@ class ResultSender:
             self._announce(Holding(True).message())
 
     def _files(self) -> list[SavedFile]:
-        """Return the files written with ``run.save`` that must be copied to the host that submitted the job.
-
-        These are the files that would be lost with this host, and all those inside the job's folder.
-        """
-        return [
-            file
+        """Return the script's files that would be lost with this host, and saved files in the job's folder."""
+        saved = {
+            os.path.realpath(file.path): file
             for file in saved_files.found(self._path, Path.cwd())
             if not lasts_on_hosts(self._job.spec, file.path) or Path(file.path).is_relative_to(self._path)
-        ]
+        }
+        own = (file for file in script_files.found(self._job, self._path) if file.path not in saved)
+        return [*saved.values(), *own]
 
     def _places(self) -> Iterator[str]:
         """Yield this host's folders whose checkpoints must be copied to the host that submitted the job."""
@@ -133,7 +150,7 @@ class ResultSender:
 
 
 class _Files(ReadOnlyStore):
-    """A read-only store through which another host downloads the files written with ``run.save``.
+    """A read-only store through which another host downloads the script's files.
 
     The key of a file is `saved-file-N`, where N is the file's index in the list `files`.
     """
@@ -153,6 +170,13 @@ class _Files(ReadOnlyStore):
 
     def list(self, prefix: str) -> Iterator[str]:
         return iter(())
+
+
+def _holding(files: Sequence[SavedFile], folders: Sequence[str], *, ran_end: bool) -> Holding:
+    """Return the report on the `files`, and the `folders` of checkpoints, that only this host has."""
+    places = (*folders, *(file.path for file in files))[:PLACES_SHOWN]
+    logs_first = sorted((file for file in files if not file.is_copy), key=lambda file: not file.is_log)
+    return Holding(False, places, tuple(file.relative or file.path for file in logs_first[:FILES_REPORTED]), ran_end)
 
 
 def _results_in(store: CheckpointStore, run: str) -> set[str]:

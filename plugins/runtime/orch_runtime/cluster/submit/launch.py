@@ -230,11 +230,12 @@ def _results(spec: JobSpec) -> list[str]:
     if spec.checkpoint and not scheme_of(spec.checkpoint):
         kept.append(f"the last and the best checkpoint to {local_copies.own_folder(spec, path.parent)}")
     if not traits_of(spec.mode).script_saves:
-        kept.append(f"the files of run.save to {directory_for_files(path, cluster.directory)}")
+        kept.append(f"the script's files to {directory_for_files(path, cluster.directory)}")
     shared = f"on a volume ({', '.join(cluster.lasting_folders)})" if cluster.lasting_folders else "on a shared volume"
+    lost = f"files that the script writes are not kept, unless they are {shared}"
     return [
         *([f"before the job's hosts are removed, orch copies {', and '.join(kept)}"] if kept else []),
-        f"{'other files' if kept else 'files'} that the script writes are not kept, unless they are {shared}",
+        *([lost] if traits_of(spec.mode).script_saves else []),
     ]
 
 

@@ -100,7 +100,7 @@ def _lost_directory(directory: str) -> list[str]:
         return []
     return [
         f"Ray will delete the files that the script writes to its working directory, but keeps the job's folder in "
-        f"{folder.home()}: give the script an absolute path, or add --on ray, which keeps the files of run.save"
+        f"{folder.home()}: give the script an absolute path, or add --on ray, which keeps them"
     ]
 
 

@@ -274,7 +274,7 @@ def _caller(frame: FrameType | None) -> str:
     """Return the name of the module that accesses a file, directly or through pathlib."""
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        is_wrapper = frame.f_code is _PinnedOpen.__call__.__code__
+        is_wrapper = frame.f_code.co_qualname in ("_PinnedOpen.__call__", "SharedLogs._open_in_later_setup")
         if not (is_wrapper or module.startswith("pathlib")):
             return module
         frame = frame.f_back

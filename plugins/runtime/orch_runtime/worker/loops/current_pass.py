@@ -65,6 +65,7 @@ class CurrentPass:
         self._reporter = reporter
         self.is_in_trial = False
         self.report: PassReport | None = None  # None outside a pass
+        self.last_merged: PassReport | None = None  # this worker's last training pass in a script's own loop
 
     def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
         """Begin a pass, and return the object that collects the values that the script logs in it.
@@ -91,6 +92,11 @@ class CurrentPass:
             self.report = outer
             if outer is not None:
                 self._reporter.note(self._steps.global_step, outer.shard, outer.samples)
+
+    def losses(self) -> tuple[float, float]:
+        """Return the loss of `last_merged`, and that of the last batch. Either may be NaN."""
+        logged = {} if self.last_merged is None else self.last_merged.logged
+        return float(logged.get(LOSS, math.nan)), self._steps.history.means.get(LOSS, math.nan)
 
     def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
         """Log `loss` as a metric of the current pass, after dividing it by the GradScaler's scale.

@@ -130,6 +130,7 @@ class LoopSetup:
             DoubleResume(steps, outputs.attempts),
             tracking,
             MainCode(setting, bridge, steps, self.position, outputs, tracking),
+            outputs,
             Stopwatch(lambda phases_ms: bridge.tell(phases_ms=phases_ms), profiler),
             mesh,
             sliced if mesh.ranks.size > 1 else None,

@@ -93,7 +93,7 @@ class MainCode:
         in_training = self._sites = [site for site in sites if not site.follows_training]
         if in_training:
             has_copy = any(COPY.search("".join(linecache.getlines(file))) for file in own_files())
-            self._is_always_due = has_copy or any(ATTRIBUTE not in site.asked for site in in_training)
+            self._is_always_due |= has_copy or any(ATTRIBUTE not in site.asked for site in in_training)
             self.declare(MainDuties.TRAINING)
         elif sites:
             self.declare(MainDuties.END)
@@ -106,6 +106,11 @@ class MainCode:
         if is_training and not self._is_due and not only_prints(frame.f_code.co_filename, frame.f_lineno):
             self.note_due()
             self.declare(MainDuties.TRAINING)
+
+    def rely_on_main(self) -> None:
+        """Record that this worker discards what it logs at any point, because the main worker logs the same."""
+        self._is_always_due = True
+        self.declare(MainDuties.TRAINING)
 
     def note_due(self) -> None:
         """Record that only the main worker runs some code before the loop's next point."""
@@ -146,6 +151,7 @@ class MainCode:
         if lacks_state and self._point.place is not Place.END:
             return
         self._is_on_its_way = False
+        self._outputs.meet_others()
         if self._applies and (progress := self._outputs.main_progress) is not None:
             self._make_up(progress)
             self._recover_variables()
@@ -160,11 +166,11 @@ class MainCode:
 
     def _has_unannounced_writes(self) -> bool:
         """Return whether the main worker alone has just written files, in code where no test for it was noticed."""
-        return self._outputs.has_new_unannounced_writes() and bool(self._unannounced_files())
+        return self._outputs.has_new_unannounced_writes() and bool(self._unannounced_files(has_test=self._was_read))
 
-    def _unannounced_files(self) -> str:
+    def _unannounced_files(self, *, has_test: bool) -> str:
         has_others = self._setting.spec.workers > 1 or self._steps.members > 1
-        return self._outputs.unannounced_files(has_test=self._was_read) if has_others else ""
+        return self._outputs.unannounced_files(has_test=has_test) if has_others else ""
 
     # ---------------------------------------------------------------- on a new main worker
 
@@ -224,7 +230,8 @@ class MainCode:
             if reached is not None and reached.point <= Point(*due[1:]):
                 return reached
         reached = self._behind(progress)
-        return reached if reached is not None and self._unannounced_files() else None
+        # By now the other workers would have written such files too, unless the script has some test.
+        return reached if reached is not None and self._unannounced_files(has_test=True) else None
 
     def _behind(self, progress: MainProgress) -> Reached | None:
         """Return the last record of this run's previous main worker, if training has gone on without it."""

@@ -51,7 +51,8 @@ class MergedPasses(Passes):
 
     def run_trial(self) -> None:
         """Test how the batch's shards combine. Raises LoopError if they cannot give its gradient."""
-        self._whole_batch.run_trial(self.site, self._loader, self.start)
+        with self._context.outputs.in_trial():
+            self._whole_batch.run_trial(self.site, self._loader, self.start)
         self._steps.work.began = time.perf_counter()  # the trial says nothing about this worker's speed
 
     def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
@@ -90,6 +91,7 @@ class MergedPasses(Passes):
         if self._iterators and (paths := advanced(self.site.variables.start.table, self._iterators)):
             raise self._context.guard.wrong(ADVANCED.format(where=self.site.where, name=shown(paths[0])))
         self._undo()
+        self._context.current_pass.last_merged = self._context.current_pass.report
         self._whole_batch.end_pass(self.site, self.observed, self._loader, task, is_first=not self._bounds[task.shard])
 
     def merge(self, places: Mapping[str, Place], *, is_own: bool) -> Callable[[Mapping[str, Place]], None]:

@@ -35,6 +35,7 @@ from orch_runtime.worker.loops.progress_reporter import Reporter
 from orch_runtime.worker.loops.script_tracking import ScriptTracking
 from orch_runtime.worker.loops.sliced_passes import SlicedPasses
 from orch_runtime.worker.loops.whole_batch import WholeBatch
+from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.resume.training_seed import TrainingSeed
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
@@ -62,6 +63,7 @@ class PassContext:
     double_resume: DoubleResume
     tracking: ScriptTracking
     main_code: MainCode
+    outputs: ScriptOutputs
     stopwatch: Stopwatch
     mesh: LocalMesh
     sliced: SlicedPasses | None  # None if the worker has one process

@@ -4,8 +4,8 @@ import errno
 import os
 
 from orch_runtime.local.kept_files import shown
+from orch_runtime.local.output_record import OutputRecord, Use
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use
 
 RACES = (errno.EEXIST, errno.ENOENT, errno.ENOTEMPTY)
 CAUSE = "orch: every worker runs the whole script, so another worker may have {done} {path} at the same time: {remedy}"

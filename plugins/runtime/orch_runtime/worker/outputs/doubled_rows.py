@@ -10,10 +10,10 @@ from contextlib import suppress
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import is_text, shown
+from orch_runtime.local.output_record import OutputRecord, Use
 from orch_runtime.worker.outputs.differences import tells_workers_apart
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.interrupted_block import READS_KEPT
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use
 from orch_runtime.worker.outputs.updated_files import WRITES, is_by_script
 
 DOUBLED = "every worker runs the whole script, so each would {action} {path}: {remedy}"

@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager
 
 from orch_core.contracts.errors import OrchError
 from orch_runtime.local.kept_files import Clash, KeptFiles, shown
+from orch_runtime.local.output_record import OutputRecord, Use, folders_above
 from orch_runtime.worker.outputs.open_writers import OpenWriters
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above
 
 
 class FileKeeper:

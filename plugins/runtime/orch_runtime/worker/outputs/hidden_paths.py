@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Self
 
+from orch_runtime.local.output_record import folders_above
 from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.outputs.file_events import is_observed, located, unobserved
-from orch_runtime.worker.outputs.output_record import folders_above
 
 PATCH = Patch(
     "os.{stat,lstat,listdir,scandir,mkdir}",

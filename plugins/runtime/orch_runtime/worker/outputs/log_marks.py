@@ -45,7 +45,6 @@ class LogMarks:
 
     Attributes:
         point: The last point that the script has passed.
-        removed_bytes: For each log, the size of the earlier workers' rows that this process has removed.
     """
 
     def __init__(self, outputs: Path, root: str, writers: OpenWriters) -> None:
@@ -53,7 +52,6 @@ class LogMarks:
         self._root = root
         self._writers = writers
         self.point = BEFORE_TRAINING
-        self.removed_bytes: dict[str, int] = {}
         self._open: set[str] = set()  # the logs whose last mark is open, and is from this process
         self._at_start: dict[str, os.stat_result] = {}
         self._sizes_at_loop: dict[str, int] | None = None
@@ -125,7 +123,6 @@ class LogMarks:
             return False
         if data == path:
             self._drop_repeated_top(path, earlier)
-            self._drop_repeated_header(path, at_start.st_size)
         marks = self._newest_first(path)
         base = last = next(marks, None)
         later_marks = 0
@@ -152,13 +149,6 @@ class LogMarks:
         self._write(path, point, size_of(data), is_open=False, data=data)
         return True
 
-    def drop_repeated_headers(self) -> None:
-        """Remove the headers that this process's set-up has appended again, because it ends before its loop."""
-        self._writers.find()
-        self._writers.flush()
-        for path, at_start in self._at_start.items():
-            self._drop_repeated_header(path, at_start.st_size)
-
     def _drop_repeated_top(self, path: str, earlier: Reached) -> None:
         """Remove what the top of the epoch has appended on this worker's way to the middle of that epoch."""
         size = (self._sizes_at_loop or {}).get(path)
@@ -166,14 +156,6 @@ class LogMarks:
         if size is not None and size < size_of(path) and has_run_top:
             with suppress(OSError), self._writers.rewritten([path]):
                 os.truncate(path, size)
-
-    def _drop_repeated_header(self, path: str, size: int) -> None:
-        """Remove what the set-up has appended after `size` bytes, if the log begins with the same text."""
-        added_bytes = size_of(path) - size
-        if 0 < added_bytes <= min(size, PIECE_BYTES):
-            with suppress(OSError), self._writers.rewritten([path]), open(path, "r+b") as log:
-                if log.read(added_bytes) == os.pread(log.fileno(), added_bytes, size):
-                    log.truncate(size)
 
     def _remove(self, path: str, data: str, start: int, stop: int) -> None:
         """Move the bytes from `start` to `stop` out of a log, and to the end of a file in the job's folder."""
@@ -191,7 +173,6 @@ class LogMarks:
                 shutil.copyfileobj(rest, log, PIECE_BYTES)
             if not (log.truncate() or in_use):  # a script may write a header only into a new file
                 os.unlink(data)
-        self.removed_bytes[path] = stop - start
         rows = "line" if lines == 1 else "lines"
         print(
             f"orch: {shown(path)} had {lines} {rows} from code that runs again; they are now in {shown(str(copy))}",

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from orch_core.contracts.codec import encode
+from orch_runtime.local.output_record import CLOCK_LAG_S, PATHS_KEPT
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.interrupted_block import READS_KEPT, obstacle_in
 from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Point
-from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, PATHS_KEPT
 
 PREFIX = "main-reached-"  # followed by the start of the run, in milliseconds
 

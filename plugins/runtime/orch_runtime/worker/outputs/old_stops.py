@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from orch_runtime.local.kept_files import KeptFiles
+from orch_runtime.local.output_record import OutputRecord
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import OutputRecord
 
 ROWS_BYTES = 16 << 10  # that release has recorded no more
 

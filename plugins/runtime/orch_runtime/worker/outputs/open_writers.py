@@ -125,7 +125,7 @@ class OpenWriters:
     def redirect(self, path: str, other: os.PathLike[str]) -> list[Any]:
         """Send whatever the script writes to its open file `path` to the file `other`, and return its file objects."""
         files = self._objects_of(path)
-        with open(other, "ab") as target:
+        with open(other, "a+b") as target:
             for file in files:
                 file.flush()
                 os.dup2(target.fileno(), file.fileno(), inheritable=False)

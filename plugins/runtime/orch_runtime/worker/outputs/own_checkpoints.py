@@ -24,9 +24,9 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from orch_runtime.local.kept_files import is_text
+from orch_runtime.local.output_record import OutputRecord, Use
 from orch_runtime.worker.outputs import differences
 from orch_runtime.worker.outputs.hidden_paths import CLOCK_SKEW_S
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +179,7 @@ class OwnCheckpoints:
         text file that the script writes before its training loop.
         """
         use = self._record.use_of(path)
-        if path in self._written or use & (Use.LOG | Use.HELD) or differences.is_library_cache(self._record, path):
+        if path in self._written or use & (Use.LOG | Use.HELD) or self._record.is_library_cache(path):
             return False
         return Use.WRITTEN_IN_SETUP not in use or _is_binary(path)
 

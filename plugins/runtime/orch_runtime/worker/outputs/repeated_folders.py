@@ -9,9 +9,9 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from orch_runtime.local.output_record import OutputRecord, Use
 from orch_runtime.patch_registry import Patch
 from orch_runtime.worker.outputs.file_events import located
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use
 
 PATCH = Patch(
     "os.mkdir",

@@ -9,16 +9,11 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import Clash, shown
-from orch_runtime.worker.outputs import differences
-from orch_runtime.worker.outputs.file_events import FileEvent, Operation
-from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
-from orch_runtime.worker.outputs.hidden_paths import HiddenPaths
-from orch_runtime.worker.outputs.open_writers import size_of
-from orch_runtime.worker.outputs.output_record import (
+from orch_runtime.local.output_record import (
     CLOCK_LAG_S,
     PATHS_KEPT,
     OutputRecord,
@@ -26,6 +21,10 @@ from orch_runtime.worker.outputs.output_record import (
     folders_above,
     is_within,
 )
+from orch_runtime.worker.outputs import differences
+from orch_runtime.worker.outputs.file_events import FileEvent, Operation
+from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
+from orch_runtime.worker.outputs.hidden_paths import HiddenPaths
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 
 DESTRUCTIVE = (Operation.TRUNCATE, Operation.REMOVE, Operation.RENAME)
@@ -65,7 +64,6 @@ class RepeatedSetup:
         self._hidden: HiddenPaths | None = None
         self._read: set[str] = set()
         self._changed: set[str] = set()
-        self._appended: dict[str, int] = {}  # the earlier sizes of the job's files
         self._backups = {*record.paths(Use.MOVED_IN_SETUP, None if record.has_trained else record.slot)}
         self._refreshed_at = 0.0
 
@@ -95,18 +93,10 @@ class RepeatedSetup:
             self._make_absent(event)
         elif operation in DESTRUCTIVE and os.path.lexists(path) and (self.is_output(path) or self._is_backup(path)):
             self._keeper.keep(path, self._clash(path), copies=operation is Operation.TRUNCATE)
-        elif operation is Operation.APPEND and path not in self._changed and not event.is_descriptor:
-            is_known = self._record.use_of(path, self._record.slot) and not differences.is_library_cache(
-                self._record, path
-            )
-            if is_known and (size := size_of(path)):
-                self._appended[path] = size
         if operation is Operation.RENAME:
             self._keep_moved(event)
         if operation is not Operation.REMOVE:
             self._note(event)
-        if operation in DESTRUCTIVE:
-            self._appended.pop(path, None)
 
     def put_back(self, *, also_for_others: bool = False) -> None:
         """Restore the output files that the script has deleted or overwritten on its way to the training loop.
@@ -127,12 +117,6 @@ class RepeatedSetup:
         """
         self.stop_hiding()
         self.put_back(also_for_others=self._record.slot == MAIN)
-
-    def report_appends(self, removed_bytes: Mapping[str, int]) -> None:
-        """Warn if the set-up has appended to a file again. `removed_bytes` are those that orch has since taken out."""
-        grown = [path for path, size in self._appended.items() if size_of(path) + removed_bytes.get(path, 0) > size]
-        if grown:
-            self._warn(f"the script's set-up has run again, and has appended to {differences.listed(grown)} again")
 
     def _note(self, event: FileEvent) -> None:
         use = Use.FOLDER if event.operation is Operation.MAKE_FOLDER else Use.WRITTEN_IN_SETUP
@@ -181,12 +165,11 @@ class RepeatedSetup:
         record.refresh()
         outputs = record.paths(Use.WRITTEN)
         above = {folder for path in outputs for folder in folders_above(path)}
-        suspects = {path for path in outputs if not differences.is_library_cache(record, path)}
+        suspects = {path for path in outputs if not record.is_library_cache(path)}
         created = [
             path
             for path in record.paths(Use.CREATED_IN_SETUP)
-            if (path not in self.created or len(record.uses[path]) > 1)
-            and not differences.is_library_cache(record, path)
+            if (path not in self.created or len(record.uses[path]) > 1) and not record.is_library_cache(path)
         ]
 
         def is_output(path: str) -> bool:
@@ -210,7 +193,7 @@ class RepeatedSetup:
             if self._is_own(path) or not os.path.lexists(path):
                 return False
             if self.is_output(path):
-                return not differences.is_library_cache(record, path)
+                return not record.is_library_cache(path)
             places = (path, *folders_above(path))
             is_inside = any(ancestor in roots or Use.DECLARED in record.use_of(ancestor) for ancestor in places)
             # After a barrier, a worker may rely on what the main worker has made before it.

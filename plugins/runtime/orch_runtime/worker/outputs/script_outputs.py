@@ -1,7 +1,6 @@
 """Observation and protection of the files that a worker's script writes before, during and after training."""
 
 import os
-import re
 import shutil
 import sys
 import threading
@@ -14,34 +13,36 @@ from typing import NoReturn
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
-from orch_runtime.checkpoints.tensor_pool import POOL
+from orch_runtime.checkpoints.runs import STORED
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
+from orch_runtime.local.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.local.subprocess_backups import SubprocessBackups
+from orch_runtime.local.temporary_places import is_package_cache
 from orch_runtime.local.unfinished_save import UnfinishedSave
-from orch_runtime.worker.outputs import contested_paths, differences, old_stops
+from orch_runtime.worker.outputs import contested_paths, differences, log_lines, old_stops
 from orch_runtime.worker.outputs.differences import listed
-from orch_runtime.worker.outputs.doubled_rows import DoubledRows
+from orch_runtime.worker.outputs.doubled_rows import FRAMEWORK_REMEDY, OWN_REMEDY, DoubledRows
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
 from orch_runtime.worker.outputs.interrupted_block import END, FailAtEnd, InterruptedBlock
 from orch_runtime.worker.outputs.log_marks import LogMarks
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.main_progress import MainProgress, Reached
-from orch_runtime.worker.outputs.once_appends import OnceAppends
+from orch_runtime.worker.outputs.once_writes import OnceWrites
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
+from orch_runtime.worker.outputs.pass_writes import PassWrites
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
+from orch_runtime.worker.outputs.setup_appends import SetupAppends
 from orch_runtime.worker.outputs.setup_attempts import SetupAttempts
 from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.shared_logs import SharedLogs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
-from orch_runtime.worker.outputs.updated_files import UpdatedFiles
+from orch_runtime.worker.outputs.updated_files import UpdatedFiles, is_loading_samples
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 
 OPENS = (Operation.TRUNCATE, Operation.APPEND, Operation.WRITE)
-STORED = re.compile(rf"\.?[0-9a-f]{{11}}-|{POOL.rstrip('/')}(/|$)")  # a run's checkpoints and records, and the pool
 CHECKED_STEPS = (100, 10_000)  # at which the main worker looks for other writers, so that the user learns of them early
 
 
@@ -66,6 +67,7 @@ class ScriptOutputs:
         attempts: Decides which of the job's files the set-up sees, and whether it runs once more.
         main_progress: The main worker's record of its way through the loop. It is None in all other processes.
         before_final_write: Is called before the script opens a file for writing after its training loop.
+        is_same_on_all: Returns whether all workers run the script's present line with the same values.
         is_fast_forwarding: Returns whether the script is still on its way to the point at which the job continues.
     """
 
@@ -85,9 +87,12 @@ class ScriptOutputs:
         self.main_progress: MainProgress | None = None
         self.before_final_write: Callable[[], None] = lambda: None
         self.is_fast_forwarding = position.is_fast_forwarding
+        self.is_same_on_all: Callable[[], bool] = lambda: position.shard() is None and not self._record.is_adapted
+        self._old_rows: dict[str, int] = {}  # the sizes of the logs that have kept rows of steps that run again
+        self._old_rows_until = 0  # the last of those steps
         self._is_watching = False
         self._last_event: FileEvent | None = None  # of the script's thread, since the last point of the loop
-        self._once: OnceAppends | None = None  # within `attempt`
+        self._once: OnceWrites | None = None  # within `attempt`
         self._is_in_setup = True
         self._block: InterruptedBlock | None = None  # on the main worker
         self._shared_logs: SharedLogs | None = None  # on all other workers
@@ -119,6 +124,7 @@ class ScriptOutputs:
                 if os.getpid() == process and self._is_watching:
                     with unobserved():
                         self._subprocesses.check_losses()
+                        self._check_lost_directory()
             finally:
                 if os.getpid() == process:
                     self.stop()
@@ -127,6 +133,8 @@ class ScriptOutputs:
         setting = self._setting
         spec = self._setting.spec
         folder = outputs_folder(job_folder, spec.name)
+        with suppress(OSError):  # a full disk does not end training
+            folder.mkdir(mode=0o700, exist_ok=True)
         run = setting.started_at
         slot, incarnation = slot_and_incarnation(setting.worker)
         name = f"{slot}:{setting.local_rank}" if setting.local_rank else str(slot)
@@ -147,7 +155,9 @@ class ScriptOutputs:
         self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
         self._updates = UpdatedFiles(folder, record.root, run, self._fail_at_end, first_run=record.began_at)
-        self._links = SetupLinks(record, self._warn)
+        self._links = SetupLinks(record)
+        self._appends = SetupAppends(record, setting.process, self._writers, self._fail_at_end)
+        self._passes = PassWrites(record, self._open_logs, self._fail_at_end)
         self._doubled = DoubledRows(record, is_resumed=bool(spec.resume))
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
@@ -169,9 +179,9 @@ class ScriptOutputs:
                     f"code again, because {earlier.obstacle}: check its files, and use `orch resume` to run it anyway"
                 )
         else:
-            self._shared_logs = SharedLogs(folder, setting.process, record, self._writers)
+            self._shared_logs = SharedLogs(folder, setting.process, record, self._writers, self._appends.begun_anew)
         self._training = TrainingWrites(
-            record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn
+            record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn, self._is_common
         )
         self.attempts.start(folder, name, record, self._setup)
         self._is_watching = True
@@ -193,15 +203,14 @@ class ScriptOutputs:
     def stop(self) -> None:
         """Stop observing the script's file operations.
 
-        This also restores the output files that were backed up to protect them from code that ran twice. It warns about
-        output that may be wrong, such as a file that several workers have written.
+        This also restores the output files that were backed up to protect them from code that ran twice. It reports
+        wrong output, such as a file that several workers have written.
         """
         if not self._is_watching:
             return
         if self._is_in_setup:
             self._setup.end()
-            self._logs.drop_repeated_headers()
-            self._setup.report_appends({})
+            self._appends.drop_repeated()
         else:
             self._flush()
             self._training.close_logs()
@@ -211,6 +220,7 @@ class ScriptOutputs:
                 self._report_split_folders()
                 self._record.add_pause("/", time.time() + CLOCK_LAG_S)
             self._keeper.put_back()
+            self._check_old_rows()
             self._report_writers()
         self.attempts.stop()
         self._is_watching = False
@@ -292,6 +302,7 @@ class ScriptOutputs:
         if self._is_in_setup:
             with unobserved():
                 self._setup.put_back(also_for_others=self._block is not None)
+                self._appends.drop_repeated()
                 self._logs.note_loop(self._keeper.kept_by_others)
         else:
             self.advance()
@@ -311,6 +322,16 @@ class ScriptOutputs:
             if point.place is Place.END or not self._position.is_fast_forwarding():
                 with unobserved():
                     self._end_setup()
+
+    @unobserved()
+    def meet_others(self) -> None:
+        """Record that this worker has the job's state, so that the other first workers have ended their set-ups too."""
+        if not self._is_watching or self._is_in_setup:
+            return
+        if self._shared_logs is not None:
+            self._shared_logs.divert()
+        for path in self._appends.drop_copies(is_late=self._position.step() > 0):
+            self._logs.forget(path)
 
     def expect_main_code(self) -> None:
         """Record that all workers know that the main worker may write files before the loop's next point."""
@@ -355,7 +376,7 @@ class ScriptOutputs:
 
     @contextmanager
     def attempt(self, kind: str, call: object) -> Iterator[None]:
-        """Return a context for code that another worker repeats if this one dies, without doubling its log rows.
+        """Return a context for code that another worker repeats if this one dies, without doubling its rows.
 
         `kind` names a sequence of such calls, which one worker at a time makes. `call` tells this call from all others
         of that kind and of the present workers, and is equal on all of them.
@@ -363,9 +384,11 @@ class ScriptOutputs:
         if not self._is_watching or self._once is not None:
             yield
             return
-        self._once = OnceAppends(self._folder / kind, f"{self._setting.started_at} {self._setting.generation} {call}")
+        self._once = OnceWrites(self._folder / kind, f"{self._setting.started_at} {self._setting.generation} {call}")
         with unobserved():
-            self._once.undo()
+            if lost := self._once.undo():
+                text = f"a call that updates {listed(lost)} has run twice, so entries may be there twice: correct them"
+                self._fail_at_end(text, lost)
             if self._block is None and kind == "once":  # the main worker would make the call if it were alive
                 self._training.allow_folders_again()
         try:
@@ -373,6 +396,28 @@ class ScriptOutputs:
                 yield
         finally:
             self._once = None
+
+    @property
+    def acts_for_job(self) -> bool:
+        """Whether no other worker runs the script's present line, as in ``run.once``."""
+        return not self._is_watching or self._once is not None or Use.DIRECT not in self._training.manner
+
+    @unobserved()
+    def diverted(self, path: str) -> str:
+        """Return the place in the job's folder that a worker other than the main one writes instead of `path`."""
+        return path if self._shared_logs is None else str(self._shared_logs.own_path(os.path.realpath(path)))
+
+    def in_trial(self) -> AbstractContextManager[None]:
+        """Return a context for a trial's passes, in which the script must not write to its files."""
+        return self._passes.in_trial() if self._is_watching and not self._is_in_setup else nullcontext()
+
+    def _open_logs(self) -> dict[str, str]:
+        self._flush()
+        diverted = {} if self._shared_logs is None else self._shared_logs.own_files()
+        return {path: path for path in self._writers.buffered} | diverted
+
+    def _is_common(self) -> bool:
+        return self.is_same_on_all() and not (is_loading_samples() or differences.tells_workers_apart())
 
     def advance(self) -> None:
         """Flush the script's open log files, and restore any output files that orch has backed up to protect them.
@@ -388,10 +433,15 @@ class ScriptOutputs:
             elif self._is_in_setup:
                 self._end_setup()
             else:
+                sizes = self._writers.sizes if self._writers else {}
                 self._flush()
+                if sizes or self._passes.appended:
+                    self._passes.compare_rows(sizes, self._position.losses)
                 self._training.note_closed()
                 if self._block is None or self._block.present is None:
                     self._keeper.put_back()
+                if self._old_rows and self._position.step() > self._old_rows_until:
+                    self._check_old_rows()
                 if self._block is not None and self._position.step() in CHECKED_STEPS:
                     self._report_writers()
 
@@ -493,6 +543,7 @@ class ScriptOutputs:
         self._writers.find()
         self._writers.flush()
         self._setup.end()
+        self._appends.drop_repeated()
         if self._shared_logs is not None:
             self._shared_logs.end_setup()
         if self._block is not None and self._setting.spec.resume:
@@ -503,7 +554,6 @@ class ScriptOutputs:
             self._updates.rewind(self._logs.point, reached, has_restored=self._position.has_restored())
         if self._block is not None:
             self._subprocesses.keep_logs()
-        self._setup.report_appends(self._logs.removed_bytes)
         self._links.repair()
         self.attempts.succeed()
         self._record.add_training()
@@ -513,11 +563,19 @@ class ScriptOutputs:
             return
         for text in [*self._record.warnings]:  # of earlier runs, or of a time without a leader
             self._report(text)
-        step = self._position.step()
-        if self._block.logged_at > step and logs_with_old_rows:
-            result_warnings.doubt(
-                f"the steps after step {step} run again, so {listed(logs_with_old_rows)} may have their lines twice"
-            )
+        if self._block.logged_at > self._position.step():
+            self._old_rows = {path: size_of(path) for path in logs_with_old_rows}
+            self._old_rows_until = self._block.logged_at
+
+    def _check_old_rows(self) -> None:
+        """Report the logs from which the rows of repeated steps could not be removed, if those steps have added any."""
+        old_rows, self._old_rows = self._old_rows, {}
+        for path, size in old_rows.items():
+            problem = f"steps have run again, and orch could not remove their earlier rows from {shown(path)}"
+            if log_lines.rows(log_lines.read(path, size)) & log_lines.rows(log_lines.read(path, stop=size)):
+                self._fail_at_end(f"{problem}, which now has them twice: remove one set", [path])
+            elif size_of(path) > size:  # the user may have removed them, or each row may hold a duration
+                result_warnings.doubt(f"{problem}, which may have their lines twice")
 
     def _rewind_logs(self) -> list[str]:
         """On the main worker, remove the rows that the job is going to write again. Return the logs that keep some."""
@@ -559,11 +617,17 @@ class ScriptOutputs:
             is_first_try = self._joins_others and is_script and self.attempts.is_first
             if is_first_try and event.operation is Operation.REMOVE and self._setup.is_output(path):
                 self.attempts.retry_setup(f"it would delete {shown(path)}, which other workers may be using")
+            if not self._position.has_reached_loops():
+                self._appends.observe(event)
             self._setup.observe(event)
             self._links.observe(event)
             if not self._position.has_reached_loops():
                 self.attempts.watch_checkpoints(event)
-        elif not differences.is_library_cache(self._record, path):
+        elif not self._record.is_library_cache(path):
+            is_direct = is_script and Use.DIRECT in self._training.manner
+            is_in_pass = (shard := self._position.shard()) is not None or self._passes.is_in_trial
+            if is_direct and is_in_pass:
+                self._passes.observe(event, self._position.step(), shard)
             if is_script and event.operation in OPENS and not self._position.is_training():
                 self.before_final_write()
             if is_script and self.main_progress is not None and self._position.is_training():
@@ -578,11 +642,11 @@ class ScriptOutputs:
                 self._block.observe(event)
                 if event.starts_anew:
                     self._begin_save(path)  # last, because it moves the file's content aside
-            if is_script and self._once is not None and event.operation is Operation.APPEND:
-                self._once.note_append(path)
+            if is_script and self._once is not None:
+                self._once.observe(event)
             self._subprocesses.observe(event)
             self._training.observe(event, is_script=is_script)
-            if is_script and Use.DIRECT in self._training.manner and not self._position.is_in_pass():
+            if is_direct and not is_in_pass:
                 self._doubled.observe(event)
         if is_script:
             self._last_event = event
@@ -614,12 +678,25 @@ class ScriptOutputs:
                 self._save.end()
                 self._subprocesses.keep_written()
                 if self._shared_logs is not None:
-                    self._shared_logs.note_rows()
+                    self._shared_logs.note_rows(self._position.step())
 
     def _report_writers(self) -> None:
         self._record.refresh()
-        for text in differences.of_several_writers(self._record):
-            self._warn(text)
+        if logs := differences.multiplied_logs(self._record):
+            remedy = FRAMEWORK_REMEDY if self._record.is_adapted else OWN_REMEDY
+            self._fail_at_end(f"several workers have appended the same rows to {listed(logs)}: {remedy}", logs)
+        if self._record.is_adapted and (copies := differences.per_rank_files(self._record)):
+            self._warn(
+                f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have "
+                f"each sample several times: use only those of rank 0, or use `orch torchrun`"
+            )
+
+    def _check_lost_directory(self) -> None:
+        self._record.refresh()
+        lost = [path for path in self._record.paths(Use.WRITTEN) if is_package_cache(path)]
+        if lost and self._block is not None and not self._setting.results:
+            text = f"Ray will delete {listed(lost)} with its copy of the project: use an absolute path, or --on ray"
+            self._fail_at_end(text, [])
 
     def _report_split_folders(self) -> None:
         earlier = self._training.earlier

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from orch_core.contracts.ids import slot_and_incarnation
+from orch_runtime.local.output_record import OutputRecord
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
-from orch_runtime.worker.outputs.output_record import OutputRecord
 from orch_runtime.worker.outputs.own_checkpoints import OwnCheckpoints
 from orch_runtime.worker.outputs.repeated_setup import RepeatedSetup
 from orch_runtime.worker.outputs.setup_retry import Remedy, SetupRetry

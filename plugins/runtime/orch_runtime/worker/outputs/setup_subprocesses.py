@@ -11,11 +11,11 @@ from itertools import islice
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import MAIN
 from orch_runtime.local.kept_files import Clash
+from orch_runtime.local.output_record import PATHS_KEPT, OutputRecord, Use, folders_above
 from orch_runtime.local.subprocess_backups import SubprocessBackups
-from orch_runtime.worker.outputs.differences import is_library_cache, listed
+from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation
 from orch_runtime.worker.outputs.file_keeper import FileKeeper, files_in
-from orch_runtime.worker.outputs.output_record import PATHS_KEPT, OutputRecord, Use, folders_above
 
 
 class SetupSubprocesses:
@@ -122,7 +122,7 @@ class SetupSubprocesses:
 
     def _files_of(self, paths: Iterable[str]) -> set[str]:
         files = (file for path in paths for file in islice(files_in(path), PATHS_KEPT))
-        return {file for file in files if not is_library_cache(self._record, file)}
+        return {file for file in files if not self._record.is_library_cache(file)}
 
     def _keep(self, path: str, *, is_new_version: bool) -> None:
         use = self._record.use_of(path)

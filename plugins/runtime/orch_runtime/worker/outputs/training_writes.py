@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_runtime.local.kept_files import Clash, is_text, shown
+from orch_runtime.local.output_record import OutputRecord, Use, folders_above, is_within
 from orch_runtime.worker.outputs import repeated_folders
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
 from orch_runtime.worker.outputs.file_keeper import FileKeeper
@@ -14,7 +15,6 @@ from orch_runtime.worker.outputs.interrupted_block import InterruptedBlock
 from orch_runtime.worker.outputs.log_marks import LogMarks
 from orch_runtime.worker.outputs.loop_points import BEFORE_TRAINING, Place
 from orch_runtime.worker.outputs.open_writers import OpenWriters, size_of
-from orch_runtime.worker.outputs.output_record import OutputRecord, Use, folders_above, is_within
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +27,15 @@ class ScriptPosition:
     is_training: Callable[[], bool]
     continues_job: Callable[[], bool]  # the worker will get a state of the job, and does not begin at step 0
     has_restored: Callable[[], bool]  # it has begun from a checkpoint or at step 0, and not beside other members
-    is_in_pass: Callable[[], bool]
+    shard: Callable[[], int | None]  # of the pass that the script is in
+    losses: Callable[[], tuple[float, float]]  # of this worker's last shard and of its batch, or else NaN
 
 
 class TrainingWrites:
     """A recorder of the files and folders that one worker writes during and after training.
 
     On the main worker, `w0`, the argument `block` is the recorder for code that no other worker runs. On other workers
-    it is None.
+    it is None. `is_common` returns whether all workers run the script's present line with the same values.
 
     Attributes:
         earlier: For each path, flags that say how the previous processes in this worker's slot have used it.
@@ -54,6 +55,7 @@ class TrainingWrites:
         logs: LogMarks,
         position: ScriptPosition,
         warn: Callable[[str], None],
+        is_common: Callable[[], bool],
     ) -> None:
         self._record = record
         self._keeper = keeper
@@ -62,6 +64,7 @@ class TrainingWrites:
         self._logs = logs
         self._position = position
         self._warn = warn
+        self._is_common = is_common
         self.earlier = {path: uses[record.slot] for path, uses in record.uses.items() if record.slot in uses}
         self.manner = Use.DIRECT | Use.UNWATCHED
         self.is_announced = False
@@ -207,6 +210,9 @@ class TrainingWrites:
         return Use.APPENDED_AT_END
 
     def _add(self, path: str, use: Use) -> None:
+        is_new_log = Use.LOG | Use.DIRECT in use and Use.COMMON not in self._record.use_of(path, self._record.slot)
+        if is_new_log and self._is_common():
+            use |= Use.COMMON
         if self._block is not None and Use.UNWATCHED in use:
             if Use.LOG in use:
                 self._block.note_log(self._position.step())

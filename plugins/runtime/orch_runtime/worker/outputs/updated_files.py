@@ -37,6 +37,7 @@ INCOMPLETE = "updates.incomplete"  # an empty file, for which even a full disk h
 LARGEST_BYTES = 4 << 20  # of a file whose updates can be undone
 KEPT_BYTES = 64 << 20  # of earlier contents that one process adds; it then drops the oldest
 PASS_ON = ("joblib", "numpy", "omegaconf", "pandas", "torch")  # they write what their caller names
+LOADS_SAMPLES = ("torch.utils.data.", "orch_runtime.worker.data.", "orch_streams.")
 WRITES = Operation.TRUNCATE, Operation.WRITE, Operation.RENAME
 WRITING_S = 5.0  # an update that a death has interrupted has ended within this time
 TOO_LARGE = -1  # in place of a checksum
@@ -278,6 +279,11 @@ def is_by_script() -> bool:
         if not (package in PASS_ON or package in sys.stdlib_module_names or is_orch_module(module)):
             return is_own_module(module)
     return False
+
+
+def is_loading_samples() -> bool:
+    """Return whether a data set's code is running. Each worker loads other samples, and so has rows of its own."""
+    return any(frame.f_globals.get("__name__", "").startswith(LOADS_SAMPLES) for frame, _ in traceback.walk_stack(None))
 
 
 def _content(path: str) -> bytes | None:

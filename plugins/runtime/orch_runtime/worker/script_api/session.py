@@ -49,6 +49,7 @@ from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
 from orch_runtime.worker.loops.progress_reporter import Reporter
 from orch_runtime.worker.loops.script_tracking import check_names
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
+from orch_runtime.worker.outputs.single_trackers import SingleTrackers
 from orch_runtime.worker.outputs.training_writes import ScriptPosition
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
@@ -137,7 +138,8 @@ class Session:
             continues_job=lambda: self.step > 0,
             is_training=lambda: self.loops.position.in_epochs,
             has_restored=lambda: self.steps.has_restored,
-            is_in_pass=lambda: self.loops.context.current_pass.report is not None,
+            shard=lambda: None if (report := self.loops.context.current_pass.report) is None else report.shard,
+            losses=lambda: self.loops.context.current_pass.losses(),
         )
         self.outputs: ScriptOutputs = ScriptOutputs(
             setting, position, result_warnings.warn, self.decisions.fail_at_end, bridge.restart
@@ -167,12 +169,13 @@ class Session:
         self.generator = loops.context.generator
         loops.context.tracking.prepare = self._prepare
         self.gathering = Gathering(loops, self.outputs, setting.worker, is_main=setting.place == 0)
+        self.trackers = SingleTrackers(self.outputs, loops.context.main_code.rely_on_main, lambda: self.uses_own_api)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = False
         self._mentions_seed = False
         self._warned: set[str] = set()
-        self.uses_own_api = False  # the script has called `orch.init()` before any adapter has started
+        self.uses_own_api: bool = False  # the script has called `orch.init()` before any adapter has started
         self._agreed_start: Start | None = None
         self.exit_script: Callable[[], None] = (
             sys.exit
@@ -217,6 +220,7 @@ class Session:
             self.warn_once(version_checks.check_versions())
             self._begun = True
             self.uses_own_api = seeds
+            self.trackers.check()
             self.outputs.attempts.may_be_adapted = not seeds
             source = _source()
             self._run_metadata["source"] = None if source is None else manifests.digest(source)

@@ -23,6 +23,8 @@ PATHS_KEPT = 20_000  # beyond that, the folders of further paths are recorded, u
 WARNINGS_KEPT = 30
 LINKS_KEPT = 1000  # a set-up may make a link for each file of a data set
 CLOCK_LAG_S = 0.02  # the kernel stamps files with a coarse clock
+MOMENTS_KEPT = 16  # for each path, in `writers`
+OF_TOOLS = re.compile(r"/(\.cache|\.config|\.triton|\.nv|torchinductor_[^/]*)/")
 FILE = re.compile(r"paths-(?P<run>\d+)-(?P<slot>.+)\.jsonl")
 
 
@@ -51,6 +53,7 @@ class Use(IntFlag):
     DIVERTED = auto()  # a log of the main worker, in whose place this worker writes a file of its own
     DIVERTED_ROWS = auto()  # training has written to that file
     UPDATED = auto()  # a text file that the script has read and then written back
+    COMMON = auto()  # a LOG with rows of code that all workers run with the same values
 
 
 class OutputRecord:
@@ -66,6 +69,7 @@ class OutputRecord:
         trained_at: The Unix time at which training first began.
         is_adapted: Whether the script trains through a framework such as Lightning, and not with orch's own API.
         losses: For each file that a subprocess has destroyed in this run, the time of that change in nanoseconds.
+        writers: For some logs and some moments of this run, such as a step, who has appended then.
         rows_of_old_stop: For each log, the step, offset and checksum of the rows that `old_stops` removes.
         warnings: The warnings about output files so far. The dictionary serves as an ordered set.
     """
@@ -84,6 +88,7 @@ class OutputRecord:
         self.trained_at = math.inf
         self.is_adapted = False
         self.losses: dict[str, int] = {}
+        self.writers = defaultdict[str, defaultdict[str, set[str]]](lambda: defaultdict(set))
         self.rows_of_old_stop: dict[str, tuple[int, int, int | None]] = {}
         self.warnings: dict[str, None] = {}
         self._pauses: dict[tuple[str, str, float], float] = {}  # the end of each, by slot, folder and beginning
@@ -154,6 +159,13 @@ class OutputRecord:
     def add_loss(self, path: str, changed_ns: int) -> None:
         self._write({"lost": path.removeprefix(f"{self.root}/"), "at": changed_ns, "run": self._run})
 
+    def add_writer(self, path: str, moment: str, writer: str) -> None:
+        """Record that `writer` appends to `path` at `moment`, and read who else has done so."""
+        moments = self.writers[path]
+        if moment in moments or len(moments) < MOMENTS_KEPT:
+            self._write({"log": path.removeprefix(f"{self.root}/"), "at": moment, "by": writer, "run": self._run})
+            self.refresh()
+
     def add_warning(self, text: str) -> None:
         if text not in self.warnings and len(self.warnings) < WARNINGS_KEPT:
             self._write({"warning": text})
@@ -161,6 +173,11 @@ class OutputRecord:
     @property
     def has_trained(self) -> bool:
         return self.trained_at < math.inf
+
+    @property
+    def main_started_at(self) -> float:
+        """The Unix time at which the first main worker began to run the script, or infinity."""
+        return min((since for slot, _, since in self._pauses if slot == MAIN), default=math.inf) - CLOCK_LAG_S
 
     @property
     def is_main_in_setup(self) -> bool:
@@ -191,6 +208,10 @@ class OutputRecord:
         only accesses by that slot's workers count.
         """
         return sorted(path for path in [*self.uses] if use in self.use_of(path, slot) and os.path.lexists(path))
+
+    def is_library_cache(self, path: str) -> bool:
+        """Return whether `path` is part of a library's cache or settings, which are no output of the script."""
+        return OF_TOOLS.search(f"{path.removeprefix(self.root)}/") is not None
 
     def is_output(self, path: str, before: float) -> bool:
         """Return whether `path` exists and was written during this job's training.
@@ -252,6 +273,8 @@ class OutputRecord:
                 self.links.setdefault(os.path.join(self.root, path), {})[target] = None
             case {"lost": path, "at": changed_ns, "run": self._run}:
                 self.losses[os.path.join(self.root, path)] = changed_ns
+            case {"log": path, "at": moment, "by": writer, "run": self._run}:
+                self.writers[os.path.join(self.root, path)][moment].add(writer)
             case {"provisional": path, "rows": [step, start, checksum]}:
                 self.rows_of_old_stop[os.path.join(self.root, path)] = step, start, checksum
             case {"warning": text}:
