@@ -1365,12 +1365,15 @@ def test_a_handler_that_another_worker_opens_first_in_training_leaves_the_log_to
 def test_a_worker_that_reaches_its_loop_before_the_main_worker_leaves_the_log_to_it(job):
     with job.worker("w1") as outputs, open("log", "a") as log:
         job.train()
+        log.write("top\n")
+        job.train()
         with unobserved():
             main = OutputRecord(outputs._folder, "w0", job.started_at, resumes=False)
             main.add(os.path.abspath("log"), Use.WRITTEN_IN_SETUP)
         outputs.meet_others()
         log.write("row\n")
-    assert read("log") == ""
+    assert read("log") == "top\n"
+    assert not differences.has_other_writers(outputs._record, os.path.abspath("log"))
 
 
 def test_another_workers_handler_does_not_rotate_the_main_workers_files(job):

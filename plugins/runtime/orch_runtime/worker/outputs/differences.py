@@ -138,7 +138,7 @@ def split_output_folders(
 
 
 def _writers(record: OutputRecord, path: str) -> list[str]:
-    return sorted(slot for slot, use in record.uses[path].items() if Use.DIRECT in use)
+    return sorted(slot for slot, use in record.uses[path].items() if use & (Use.DIRECT | Use.DIVERTED) == Use.DIRECT)
 
 
 def _with_rank_zero(path: str, rank: str) -> Iterator[str]:

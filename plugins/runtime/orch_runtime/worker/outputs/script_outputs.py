@@ -331,7 +331,10 @@ class ScriptOutputs:
         if self._shared_logs is not None:
             self._shared_logs.divert()
         for path in self._appends.drop_copies(is_late=self._position.step() > 0):
-            self._logs.forget(path)
+            if self._block is not None and Use.LOG in self._record.use_of(path, MAIN):
+                self._logs.keep_rows(path)  # where the set-up's lines end and training's begin is now unknown
+            elif self._block is not None:
+                self._logs.forget(path)
 
     def expect_main_code(self) -> None:
         """Record that all workers know that the main worker may write files before the loop's next point."""
