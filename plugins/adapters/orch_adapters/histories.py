@@ -1,6 +1,6 @@
 """The in-memory logs (histories) of a library's loggers, callbacks and models, as a part of the job's state.
 
-A history is a list or table that grows during training, such as a logger's list of losses. Often only the main worker
+A history is a list or table that only ever grows, such as a logger's list of losses. Often only the main worker
 (rank 0) fills it, so only that worker's checkpoints have it. The main worker also records the names of growing
 histories with the job. If its replacement gets another worker's state, the job returns to a checkpoint that has them.
 """
@@ -18,6 +18,7 @@ from orch_runtime.api.training import AdapterSession
 from orch_runtime.api.variables import ScriptObjects, can_send, detached
 
 DECISION = "#the history in "  # every resumed job inherits a decision whose name begins with "#"
+BUFFER = "#no history in "  # it withdraws a decision whose list has shrunk
 DEPTH = 5  # of the attributes and items below a watched object
 MOST_ITEMS = 64  # that are searched in each dictionary
 EARLY_STEPS = 200  # this many first steps are each followed by a search
@@ -27,7 +28,7 @@ LOST = (
     "file or a tracker, or use the job's curves"
 )
 
-type Keys = tuple[Any, ...]  # a watched object's name, and then attributes and items
+type Keys = tuple[Any, ...]  # a watched object's name, and then attributes (str) and items (a tuple of one key)
 
 
 class Histories:
@@ -40,13 +41,14 @@ class Histories:
         self._session = session
         self._objects = objects
         self._owners: dict[str, Any] = {}
-        self._unrecorded: list[str] = []  # the owners in which no history has been found yet
+        self._lengths: dict[Keys, int] = {}  # at the latest search
+        self._buffers: set[Keys] = set()  # the sequences that have shrunk, such as rows that wait to be sent
         self._listed: set[Keys] = set()  # the sequences that `objects` have
         self._packages: set[str] = set()  # whose objects are searched
         self._initial: dict[Keys, int] = {}  # the lengths before training
         self._searches = 0
         self._has_gap = False  # this worker has come later, and has not received a main worker's histories
-        self._may_return = False  # the loaded state is from a release whose checkpoints have histories
+        self._may_return = False  # a state has been loaded
         self._unsaved: list[str] = []  # the histories that the loaded state could not hold
 
     def watch(self, holders: Mapping[str, Any]) -> None:
@@ -62,7 +64,6 @@ class Histories:
             else:
                 self._owners[name] = holder
         self._owners = {name: owner for name, owner in self._owners.items() if not is_of_framework(type(owner))}
-        self._unrecorded = [*self._owners]
         self._packages = {package_of(type(owner)) for owner in self._owners.values()}
         self._has_gap = self._session.comes_later
         for name, owner in self._owners.items():
@@ -73,16 +74,33 @@ class Histories:
         self._searches += 1
         if not (is_end or self._searches <= EARLY_STEPS or self._searches % LATER_INTERVAL == 0):
             return
-        for name in [*self._unrecorded]:
-            if grown := self._grown(name):
-                self._unrecorded.remove(name)
-                found = {"path": _shown(next(iter(grown))), "step": self._session.steps_applied}
-                self._session.decisions.record(DECISION + name, found)
+        lengths = {
+            keys: len(value) for name, owner in self._owners.items() for keys, value in self._sequences((name,), owner)
+        }
+        self._buffers |= {keys for keys, length in self._lengths.items() if lengths.get(keys, 0) < length}
+        self._lengths = lengths
+        decisions = self._session.decisions
+        for name in self._owners:
+            decision, known = self._recorded(name)
+            if known is not None and known["path"] in map(_shown, self._buffers):
+                decisions.record(BUFFER + known["path"], True)
+                decision, known = self._recorded(name)
+            if known is None and (grown := self._grown(name)):
+                found = {"path": _shown(next(iter(grown))), "step": self._session.steps_applied, "is_saved": True}
+                decisions.record(decision, found)
+
+    def _recorded(self, name: str) -> tuple[str, Any]:
+        """Return the name and value of the first decision about the watched object `name` that is not withdrawn."""
+        decisions = self._session.decisions
+        decision = DECISION + name
+        while (known := decisions.get(decision)) is not None and decisions.get(BUFFER + known["path"]):
+            decision += "+"  # a decision cannot be changed
+        return decision, known
 
     def has_history(self, owner: object) -> bool:
         """Return whether `owner` has a history. It is set back with the job, and so needs the repeated log calls."""
         names = (name for name, watched in self._owners.items() if watched is owner)
-        return any(self._session.decisions.get(DECISION + name) is not None for name in names)
+        return any("is_saved" in (self._recorded(name)[1] or ()) for name in names)
 
     def recover(self, return_to_checkpoint: Callable[[str], None]) -> None:
         """If the newly loaded state lacks histories, return to a checkpoint, or else let the job fail at its end."""
@@ -91,8 +109,11 @@ class Histories:
         lost, self._unsaved = self._unsaved, []
         if self._has_gap:
             self._has_gap = False
-            recorded = filter(None, (self._session.decisions.get(DECISION + name) for name in self._owners))
-            lost = [known["path"] for known in recorded if known["step"] <= self._session.steps_applied]
+            recorded = filter(None, (self._recorded(name)[1] for name in self._owners))
+            missing = [known for known in recorded if known["step"] <= self._session.steps_applied]
+            if of_old_release := [known["path"] for known in missing if "is_saved" not in known]:
+                self._session.doubt(LOST.format(names=", ".join(of_old_release)))
+            lost = [known["path"] for known in missing if "is_saved" in known]
             if lost and self._may_return:
                 print(f"orch: only the last main worker had {', '.join(lost)}", file=sys.stderr, flush=True)
                 return_to_checkpoint(", ".join(lost))
@@ -118,13 +139,16 @@ class Histories:
         self._has_gap = False
         self._unsaved = [*state["unsaved"]]
         for keys, value in state["saved"].items():
-            if keys[0] in self._owners:  # the user may have removed it before a resume
-                _put(self._owners[keys[0]], keys[1:], detached(value))
+            is_watched = keys[0] in self._owners  # the user may have removed it before a resume
+            if is_watched and not _put(self._owners[keys[0]], keys[1:], detached(value)):
+                self._unsaved.append(_shown(keys))
 
     def _grown(self, name: str) -> dict[Keys, Any]:
         """Return the sequences in the watched object `name` that have grown, unless the script's objects have them."""
         sequences = self._sequences((name,), self._owners[name])
         grown = {keys: value for keys, value in sequences if len(value) > self._initial.get(keys, 0)}
+        self._buffers |= {keys for keys in grown if self._session.decisions.get(BUFFER + _shown(keys))}
+        grown = {keys: value for keys, value in grown.items() if keys not in self._buffers}
         if grown.keys() - self._listed:
             listed = {id(entry.value) for entry in self._objects.table().entries.values()}
             self._listed |= {keys for keys, value in grown.items() if id(value) in listed}
@@ -138,7 +162,7 @@ class Histories:
             return
         elif isinstance(value, dict):
             for key, item in [*islice(dict.items(value), MOST_ITEMS)]:
-                yield from self._sequences((*keys, key), item)
+                yield from self._sequences((*keys, (key,)), item)
         elif package_of(type(value)) in self._packages and not (keys[1:] and _has_other_state(value)):
             for name, item in [*getattr(value, "__dict__", {}).items()]:
                 yield from self._sequences((*keys, name), item)
@@ -150,7 +174,11 @@ def _has_other_state(value: Any) -> bool:
 
 
 def _shown(keys: Keys) -> str:
-    return ".".join(map(str, keys))
+    return ".".join(str(_plain(key)) for key in keys)
+
+
+def _plain(key: Any) -> Any:
+    return key[0] if isinstance(key, tuple) else key
 
 
 def _table_data(table: Any) -> Any:
@@ -158,17 +186,26 @@ def _table_data(table: Any) -> Any:
     return table.to_dict("tight") if table.ndim == 2 else table
 
 
-def _put(owner: Any, keys: Keys, saved: Any) -> None:
-    """Give the history at `keys` below `owner` the `saved` entries. This creates missing dictionaries."""
-    holder = vars(owner)
-    for key in keys[:-1]:
-        if holder.get(key) is None and getattr(holder, "default_factory", None) is None:
-            holder[key] = defaultdict(list)
-        holder = holder[key] if isinstance(holder[key], dict) else vars(holder[key])
-    if isinstance(saved, dict):
-        holder[keys[-1]] = importlib.import_module("pandas").DataFrame.from_dict(saved, orient="tight")
-    elif isinstance(present := holder.get(keys[-1]), list | deque):
-        present.clear()
-        present.extend(saved)
-    else:
-        holder[keys[-1]] = saved
+def _put(owner: Any, keys: Keys, saved: Any) -> bool:
+    """Give the history at `keys` below `owner` the `saved` entries, and return whether that was possible.
+
+    This creates missing dictionaries, but no object that the library would create later.
+    """
+    value = owner
+    for depth, key in enumerate(keys, 1):
+        holder = value if isinstance(key, tuple) else getattr(value, "__dict__", None)
+        if not isinstance(holder, dict):
+            return False
+        name = _plain(key)
+        if depth < len(keys):
+            value = holder[name] if getattr(holder, "default_factory", None) else holder.get(name)
+            if value is None and all(isinstance(later, tuple) for later in keys[depth:]):
+                value = holder[name] = defaultdict(list)
+        elif isinstance(saved, dict):
+            holder[name] = importlib.import_module("pandas").DataFrame.from_dict(saved, orient="tight")
+        elif isinstance(present := holder.get(name), list | deque):
+            present.clear()
+            present.extend(saved)
+        else:
+            holder[name] = saved
+    return True

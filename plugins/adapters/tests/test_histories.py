@@ -19,12 +19,14 @@ class Logger:
 class Job:
     def __init__(self):
         self.decided, self.errors, self.returns = {}, [], []
+        self.doubts = []
 
     def worker(self, logger, *, comes_later, is_main=True, variables=()):
         decisions = SimpleNamespace(
             get=self.decided.get, record=self.decided.setdefault, fail_at_end=self.errors.append
         )
         session = SimpleNamespace(is_main=is_main, steps_applied=5, decisions=decisions, comes_later=comes_later)
+        session.doubt = self.doubts.append
         histories = Histories(session, ScriptObjects({"script": dict(variables)}))
         histories.watch({"loggers": [logger]})
         return histories
@@ -77,3 +79,36 @@ def test_the_job_fails_at_its_end_if_no_checkpoint_can_have_the_history():
     job.take_over(None)
     assert [error.startswith("loggers[0].lists.loss lacks its entries") for error in job.errors] == [True, True]
     assert job.returns == []
+
+
+def test_a_history_that_an_old_release_has_recorded_causes_a_doubt_and_no_return():
+    job = Job()
+    job.decided["#the history in loggers[0]"] = {"path": "loggers[0].lists.loss", "step": 1}
+    job.take_over(job.worker(Logger(), comes_later=True))
+    assert (job.returns, job.errors, len(job.doubts)) == ([], [], 1)
+
+
+def test_a_missing_dictionary_is_created_but_a_missing_object_is_not():
+    job = Job()
+    histories, first = job.log()
+    first.tracker = Logger()
+    first.tracker.lists["loss"].append(0.5)
+    first.rows = {"train": [1]}
+    second = job.take_over(histories)
+    assert (hasattr(second, "tracker"), second.rows) == (False, {"train": [1]})
+    assert [error.partition(" lacks")[0] for error in job.errors] == ["loggers[0].tracker.lists.loss"]
+
+
+def test_a_list_that_has_shrunk_is_no_history_but_a_later_one_is():
+    job = Job()
+    histories, logger = job.log(0.5, 0.25)
+    logger.lists["loss"] = [0.125]
+    histories.search(is_end=False)
+    assert not histories.has_history(logger)
+    other = job.worker(Logger(), comes_later=False, is_main=False)
+    job.take_over(other)
+    assert job.returns == []
+    logger.lists["epochs"].append(1)
+    histories.search(is_end=False)
+    job.take_over(other)
+    assert job.returns == ["loggers[0].lists.epochs"]
