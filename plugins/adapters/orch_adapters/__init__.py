@@ -25,7 +25,7 @@ that saves and logs, like rank 0 under torchrun.
 from orch_adapters.accumulating_loop import AccumulatingLoop, Window
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
-from orch_adapters.collectives.calls import call_at, current_collectives, reduced
+from orch_adapters.collectives.calls import call_at, current_collectives, doubt_broadcast, reduced
 from orch_adapters.custom_loop import CustomLoop
 from orch_adapters.job_setup import install_setup
 from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here
@@ -110,6 +110,7 @@ __all__ = [
     "curve_name",
     "decide",
     "derived_generator",
+    "doubt_broadcast",
     "draws_order_seed",
     "fingerprints",
     "from_main",

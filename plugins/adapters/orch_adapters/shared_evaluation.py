@@ -91,7 +91,7 @@ def share(
                 results = detached(dict(evaluate(inputs, number)))
             wrote.append(write_calls() > writes)
             changed = sendable(before.changes(), SENT_BYTES)
-            before.restore(changed)
+            training.stand_ins.restore(before, changed)
             if asked or not (can_send(results, math.inf) and _is_known(before.table, changed, lists)):
                 break
             evaluated.append((results, changed))

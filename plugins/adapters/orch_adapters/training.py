@@ -21,12 +21,12 @@ merges the outcomes.
 import functools
 import math
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import replace
 from types import FrameType
 from typing import Any
 
-from torch import nn
+from torch import OutOfMemoryError, nn
 from torch.utils.data import Dataset
 
 from orch_adapters.collectives import group_test
@@ -49,6 +49,7 @@ from orch_adapters.outcome_exchange import PLAIN_DATA, OutcomeExchange
 from orch_adapters.outcome_merger import THE_LOSS, OutcomeMerger
 from orch_adapters.process_count import check_shards, of_command
 from orch_adapters.shared_trial import NOISE_FACTOR
+from orch_adapters.stand_ins import TOO_LARGE, UNSENT_VARIABLE, StandIns, for_sending
 from orch_adapters.step_layout import MicroBatchLoader, StepLayout
 from orch_adapters.trial_schedule import TrialSchedule
 from orch_adapters.world_size import check_splits
@@ -71,15 +72,15 @@ from orch_runtime.api.trials import (
     Outcome,
     Piece,
     RunPieces,
-    Unmerged,
     count_tokens,
     joined,
     sandbox,
     summed,
 )
 from orch_runtime.api.variables import (
-    SENT_BYTES,
+    APPEND,
     UNSENDABLE,
+    Changes,
     IndirectState,
     Path,
     RebuiltState,
@@ -89,12 +90,10 @@ from orch_runtime.api.variables import (
     detached,
     listed,
     scopes_of,
-    sendable,
     undoable,
 )
 
 READS_ITERATOR = "the loss reads the iterator"
-UNSENT_VARIABLE = "{names} is set while the loss is computed, but cannot be sent to other workers"
 UNVERIFIED_OVER_RANKS = (
     "{name} was computed on each rank's batch, and orch could not verify how they combine, so it may differ from that "
     "of torchrun"
@@ -152,6 +151,7 @@ class Training:
         merges_results: Whether this object merges results, such as logged values, across a micro-batch's parts. If
             False, it reports the first part's results, and leaves the merging to the adapter.
         collectives: The record of the script's calls that would combine values across ranks.
+        stand_ins: The stand-ins for the values that passes have stored, and that could not be sent.
         iterators: The script's own iterators whose positions are part of the training state.
     """
 
@@ -180,6 +180,9 @@ class Training:
         self._own_losses: list[float] = []  # of the present step, in `compute_alone`
         self._computed_steps = 0  # the job's first steps, without a gap, in which this process has run a pass
         self._compute: Compute | None = None  # of the present step
+        self._counts: list[Mapping[str, float]] = []  # of its micro-batches
+        self.stand_ins = StandIns(self.session)
+        self._loaded_stand_ins: list[Path] = []  # that the script's variables still lack
         self._opened = 0  # the number of steps that this process has begun
         self.idle_warning = IdleWarning(self.notices, self.collectives)
         self.trials = TrialSchedule(
@@ -287,7 +290,7 @@ class Training:
         self.run.keep(indirect=self._indirect_state, histories=self.histories)
         self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
         self.main_statements.begin()
-        self.session.before_end(self._repeat_missed_steps)
+        self.session.before_end(self._before_end)
         self.shares_evaluations = decide("shared evaluations", not self.main_statements.may_test_rank_unseen)
         self.collectives.activate()
         group_test.watch(self.collectives, self.ranks)
@@ -384,12 +387,19 @@ class Training:
                 self.session.refuse(error)
             self.state.report_losses(self.session.note_loss)
             self._indirect_state.report_losses(self.session.note_loss)
+        if self._loaded_stand_ins:
+            self.stand_ins.put_back(self.objects.table(), self._loaded_stand_ins)
+            self._loaded_stand_ins = []
         self.session.outputs.advance()
         self._repeat_missed_steps()  # first, or the repeated steps would take their reports for sent
         self.histories.search(is_end=is_end)
         self.reports.catch_up()
         self.main_statements.catch_up(self.notices.inform, is_end=is_end and not self.is_stopped)
         self.main_statements.pass_step()
+
+    def _before_end(self) -> None:
+        self._repeat_missed_steps()
+        self.collectives.check_broadcasts()  # those since the last exchange
 
     def _repeat_missed_steps(self) -> None:
         self.reports.remove_partial_rows()
@@ -403,7 +413,7 @@ class Training:
         copies of metrics that have since been sent to experiment trackers.
         """
         self.state.release()
-        self.collectives.forget_broadcasts()
+        self.collectives.check_broadcasts()  # those that no shard's report has covered
         self.reports.after_exchange()
         self.main_statements.after_exchange()
 
@@ -436,7 +446,9 @@ class Training:
             if suits_trial:
                 self.trials.record_pass(pieces, outcomes)
             self.exchange.send(pieces, outcomes, weight)
-        return self.receive(samples, self._for_trials(compute))
+        merged = self.receive(samples, self._for_trials(compute))
+        self._counts = [outcome.counts for outcome in merged]
+        return merged
 
     def _for_trials(self, compute: Compute) -> RunPieces:
         return functools.partial(self._run_pieces, compute=compute, is_chained=True, is_trial=True)
@@ -491,7 +503,7 @@ class Training:
             try:
                 before = passes.run(selection)
             finally:
-                now.restore(now.changes())
+                self.stand_ins.restore(now, now.changes())
         noise = NOISE_FACTOR * abs(repeated.loss - present.loss)
         return abs(before.loss - present.loss) > noise + present.tolerance * abs(present.loss)
 
@@ -585,15 +597,15 @@ class Training:
                     with self.collectives.computing(None if is_trial else piece.micro_batch):
                         loss, results = compute(piece, pieces)
                 finally:
-                    changed = sendable(before.changes(), SENT_BYTES)
+                    changed = for_sending(before.changes())
                     is_of_rank = self.ranks and not is_trial  # which keeps what it cannot send, as under torchrun
                     undone.append((before, undoable(changed) if is_of_rank else [*changed]))
                 outcomes.append(Outcome(loss, detached(dict(results)), changed, piece.counts))
                 if not is_chained:
-                    before.restore(undone.pop()[1])
+                    self.stand_ins.restore(*undone.pop())
         finally:
             for snapshot, paths in reversed(undone):
-                snapshot.restore(paths)
+                self.stand_ins.restore(snapshot, paths)
         return outcomes
 
     def receive(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> list[Outcome]:
@@ -604,8 +616,9 @@ class Training:
         """
         division = self.layout.division
         reports = self.exchange.take_reports()
+        broadcasts = (value for report in reports for value in report.broadcasts)
+        self.collectives.check_broadcasts(broadcasts, has_all_ranks=self.ranks > 1)
         self.close_step()
-        self.collectives.check_broadcasts(value for report in reports for value in report.broadcasts)
         parts = self.exchange.unpack(reports, self.trials.evidence)
         changed = {path for outcomes in parts.values() for outcome in outcomes for path in outcome.changes}
         self.objects.changing |= changed
@@ -677,40 +690,63 @@ class Training:
         """Set the script's variables to the new values in `outcome`, the merged result of computing a batch.
 
         `number` is that of the micro-batch, if :meth:`compute` has returned `outcome`. This worker can then compute the
-        values that could not be sent. Otherwise they get a stand-in, whose first use ends the job.
+        objects that could not be sent. Otherwise they get a stand-in, whose first use ends the job. So do large
+        tensors, which are rarely worth a further pass on every worker.
         """
         if not (changes := outcome.changes):
             return
         table = self.state.dormant.table_for(changes)
         unsent = {path: change for path, change in changes.items() if change[0] == UNSENDABLE}
-        if unsent and number is not None and not self.ranks and apply(table, unsent):
-            self._compute_again(number, listed([path for path in unsent if path[:-1] not in unsent]))
-            return
+        if unsent and number is not None and not self.ranks and self.layout.loader.can_repeat_batch:
+            needed = [path for path in apply(table, unsent) if unsent[path] != TOO_LARGE or path in table.weights]
+            if needed and self._compute_again(number, unsent, [path for path in needed if path[:-1] not in unsent]):
+                # The other values are the agreed ones, because the workers' kernels may differ.
+                undone = {*undoable(changes)}
+                changes = {
+                    path: change
+                    for path, change in changes.items()
+                    if path in undone or change[0] not in (UNSENDABLE, APPEND)
+                }
+                table = self.state.dormant.table_for(changes)
         failed = apply(table, changes)
         for path in (path for path in failed if path[:-1] not in failed):
-            problem = UNSENT_VARIABLE.format(names=listed([path]))
             if self.ranks:
+                problem = UNSENT_VARIABLE.format(names=listed([path]))
                 self.session.warn(f"{problem}: each worker has the value of the ranks that it has computed")
-            elif not table.rebind(path, Unmerged(functools.partial(self.session.refuse, f"{problem}: {PLAIN_DATA}"))):
-                self.session.refuse(f"{problem}: {PLAIN_DATA}")
+            else:
+                self.stand_ins.put(table, path)
 
-    def _compute_again(self, number: int, names: str) -> None:
-        """Compute the whole micro-batch `number` on this worker, and let it change the script's objects."""
+    def _compute_again(self, number: int, unsent: Changes, named: list[Path]) -> bool:
+        """Compute the whole micro-batch `number` on this worker, and keep its changes to the `unsent` variables.
+
+        Return False if the device has no room for that.
+        """
         compute = self._compute
         assert compute is not None
-        problem = UNSENT_VARIABLE.format(names=names)
+        problem = UNSENT_VARIABLE.format(names=listed(named))
         self.notices.warn(f"{problem}, so every worker computes such a batch again. To save that time, {PLAIN_DATA}")
 
         def run_pieces(pieces: Sequence[Piece]) -> list[Outcome]:
+            (piece,) = pieces
+            of_step = [Piece(None, index, counts) for index, counts in enumerate(self._counts)]  # for the item count
+            of_step[number] = piece
             self._seed_whole(number)  # a trial's seed is the same in every step
-            with self.collectives.computing(None):
-                compute(pieces[0], pieces)
+            before = self.state.dormant.snapshot()
+            try:
+                with self.collectives.computing(None):
+                    compute(piece, of_step)
+            except OutOfMemoryError:
+                self.stand_ins.restore(before, before.changes(copies=False))
+                raise
+            before.restore(undoable(before.changes(copies=False) | unsent))
             return []
 
         passes = self.trials.passes(self.trials.samples(self.sizes[: number + 1]), run_pieces)
         self.session.note_trial()
-        with _same_generators(), self.main_statements.in_trial():
+        with suppress(OutOfMemoryError), _same_generators(), self.main_statements.in_trial():
             passes.run(((number, range(self.sizes[number])),), intercepts=False)
+            return True
+        return False
 
     def probe(self, piece: Piece, compute: Compute) -> float | None:
         """Return the loss of the samples in `piece`, without affecting the training state.
@@ -724,12 +760,17 @@ class Training:
 
     def state_dict(self) -> dict[str, Any]:
         state = {"evidence": self.trials.state_dict(), "shares_evaluations": self.shares_evaluations}
-        return state | {"iterators": dict(self.iterators.positions)}
+        return state | {
+            "iterators": dict(self.iterators.positions),
+            "stand_ins": sorted(self.stand_ins.paths, key=str),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.trials.load_state_dict(state["evidence"])
         self.shares_evaluations &= state["shares_evaluations"]
         self.iterators.positions = dict(state.get("iterators", {}))
+        self._loaded_stand_ins = [*state.get("stand_ins", ())]
+        self.stand_ins.paths = {*self._loaded_stand_ins}
         self.collectives.forget_broadcasts()  # their values came from the variables that the state replaces
 
 

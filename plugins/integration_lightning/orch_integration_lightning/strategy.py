@@ -177,11 +177,13 @@ class OnOrch(MixedIn):
         return self._is_training and self.batches is not None and self.batches.given > 0 and not is_alone
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
+        if src and self.processes > 1:
+            raise NeedsTorchrun(f"strategy.broadcast() can send only the value of rank 0 on orch, not of rank {src}")
         if self.is_shared and not self._in_pass:
             return self.run.gather(obj)[0]
         caller = sys._getframe(1)
         is_locked = self._lock is not None  # the main worker may be waiting for this one's lock
-        if adapter_session(self.run).is_in_setup and not (src or is_locked or _is_internal(caller)):
+        if adapter_session(self.run).is_in_setup and not (is_locked or _is_internal(caller)):
             return orch_adapters.from_main(obj)
         self._note_own_value("strategy.broadcast", caller, obj)
         return obj
@@ -248,6 +250,8 @@ class OnOrch(MixedIn):
             self.training.collectives.has_seen_any |= self._in_pass
             if self.training.ranks > 1 or not self._in_pass:
                 self.training.collectives.note_broadcast(orch_adapters.call_at(name, caller), value)
+        elif self.processes > 1 and not _is_internal(caller):  # no exchange follows
+            orch_adapters.doubt_broadcast(adapter_session(self.run), orch_adapters.call_at(name, caller))
 
     def setup_environment(self) -> None:
         """Set up the environment, and lock the Trainer's root folder until the next `barrier`.

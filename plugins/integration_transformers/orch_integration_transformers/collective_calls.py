@@ -11,10 +11,12 @@ from typing import Any
 
 import accelerate.accelerator
 import accelerate.utils
+import numpy as np
 import torch
 from accelerate.state import GradientState
 from accelerate.utils import recursively_apply
 from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map
 
 from orch_adapters import (
     Patch,
@@ -22,6 +24,7 @@ from orch_adapters import (
     call_at,
     calling_frames,
     current_collectives,
+    doubt_broadcast,
     from_main,
     ranks_of,
     reduced,
@@ -40,6 +43,10 @@ TRAINERS = ("transformers", "trl")  # outside of passes, they see one process an
 COVERS_ALL = (
     "{call} returns its argument, which already covers all {ranks} ranks. That is right for the sum of a total and for "
     "the mean of a mean, but otherwise wrong by a factor of {ranks}: if the weights depend on it, use `orch torchrun`"
+)
+OWN_OBJECTS = (
+    "{call} leaves each rank its own objects, and orch can test the effect only for numbers: if the weights depend on "
+    "the others, use `orch torchrun`"
 )
 NO_SENDER = "the main worker has died before {call}, so the others lack its value: continue with `orch resume`"
 
@@ -121,11 +128,36 @@ def _gather(original: Callable[..., Any], tensor: Any) -> Any:
 
 def _gather_object(original: Callable[..., Any], object: Any) -> Any:
     if (call := _Call("gather_object")).needs_ranks:
-        if call.is_in_pass:  # other objects cannot be made up, so the test of its effect only repeats these
-            return [*object] * len(call.values_of_ranks(torch.zeros(())) or [object])
+        if call.is_in_pass:
+            return _objects_in_pass(call, [*object])
         if not call.has_all_samples(length_hint(object, 1)):
             call.warn_of_factor()
     return original(object)
+
+
+def _objects_in_pass(call: _Call, own: list[Any]) -> list[Any]:
+    """Return this rank's objects. While the call's effect is tested, add those of other ranks, with made-up numbers."""
+    if not all(leaf is None or _is_numeric(leaf) for leaf in tree_leaves(own)):
+        adapter_session().warn(OWN_OBJECTS.format(call=call.place))
+    if (ranks := call.values_of_ranks(torch.zeros(()))) is None:
+        return own
+
+    def made_up(leaf: Any) -> Any:
+        if not _is_numeric(leaf):
+            return leaf
+        values = call.values_of_ranks(leaf if isinstance(leaf, Tensor) else torch.from_numpy(np.array(leaf)))
+        assert values is not None
+        if isinstance(leaf, Tensor):
+            return values[-1]
+        return values[-1].numpy() if isinstance(leaf, np.ndarray) else type(leaf)(values[-1].item())
+
+    return own + tree_map(made_up, own) * (len(ranks) - 1)
+
+
+def _is_numeric(value: Any) -> bool:
+    if isinstance(value, np.ndarray | np.generic):
+        return value.dtype.kind in "bif"
+    return isinstance(value, Tensor) or type(value) in (bool, int, float)
 
 
 def _reduce(original: Callable[..., Any], tensor: Any, reduction: str = "mean", scale: float = 1.0) -> Any:
@@ -175,10 +207,14 @@ def _receiver(name: str, from_process: int) -> Callable[[Any], Any]:
     may_differ = call.needs_ranks or (session.has_main_code and not call.is_of_trainer)
 
     def keep_own(own: Any) -> Any:
-        if call.needs_ranks and not call.is_in_pass and isinstance(own, Tensor):
-            own = own if (values := call.values_of_ranks(own)) is None else values[from_process]
-        if collectives is not None and may_differ and session.is_training and not is_alone():
-            collectives.note_broadcast(call.place, own)
+        may_be_known = call.needs_ranks and not call.is_in_pass and isinstance(own, Tensor)
+        if may_be_known and (values := call.values_of_ranks(own)) is not None:
+            return values[from_process]
+        if may_differ and not is_alone():
+            if collectives is not None and session.is_training:
+                collectives.note_broadcast(call.place, own)
+            elif call.needs_ranks:
+                doubt_broadcast(session, call.place)
         return own
 
     return keep_own

@@ -89,6 +89,14 @@ def test_every_worker_computes_an_object_that_the_loss_stores_and_that_cannot_be
 
 
 @pytest.mark.thorough
+def test_a_large_tensor_that_the_loss_stores_costs_no_further_pass(tmp_path):
+    (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["large tensor"], ENVIRONMENT).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert found.is_split(BATCH)
+    assert ["so it is saved as None" in message for message in found.messages] == [True], found.messages
+
+
+@pytest.mark.thorough
 def test_batches_stay_whole_if_a_value_differs_between_equal_passes(tmp_path):
     (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["unrepeatable value"], ENVIRONMENT).values()
     assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error

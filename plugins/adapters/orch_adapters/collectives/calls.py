@@ -21,8 +21,13 @@ DIFFERENT_VALUES = (
     "{call} has different values on the ranks or workers, and cannot deliver one to the others at that place: in a "
     "loop of your own or under Lightning, call it after the optimizer's step, and otherwise use `orch torchrun`"
 )
+UNCHECKED = (
+    "{call} leaves each worker its own value, which orch could not compare with the main worker's: if these can "
+    "differ, call it after the optimizer's step in a loop of your own or under Lightning, or use `orch torchrun`"
+)
 
-type Broadcast = tuple[str, int, int, int]  # the call, its micro-batch, its number there, and its value's checksum
+#: The call, its micro-batch and its number there; its value's checksum; and whether the main worker has made it.
+type Broadcast = tuple[tuple[str, int, int], int, bool]
 
 _current: Collectives | None = None
 
@@ -95,14 +100,26 @@ class Collectives:
         micro_batch = self._micro_batch if self.is_in_pass else BETWEEN_PASSES
         if micro_batch is not None:
             self._visits[call, micro_batch] += 1
-            self.broadcasts.append((call, micro_batch, self._visits[call, micro_batch], sample_checksum(own, 0)))
+            place = call, micro_batch, self._visits[call, micro_batch]
+            self.broadcasts.append((place, sample_checksum(own, 0), self._session.is_main))
 
-    def check_broadcasts(self, of_all_shards: Iterable[Broadcast]) -> None:
-        """End the job if a broadcast that could not be delivered would have changed a value."""
+    def check_broadcasts(self, of_shards: Iterable[Broadcast] = (), *, has_all_ranks: bool = False) -> None:
+        """End the job if a broadcast that could not be delivered would have changed a value, and forget the broadcasts.
+
+        This worker's values are compared with those `of_shards`, and cause a doubt if the main worker's are not among
+        those. With `has_all_ranks`, the passes of all emulated ranks are among them, whoever has computed them.
+        """
         first: dict[tuple[str, int, int], int] = {}
-        for call, micro_batch, visit, checksum in of_all_shards:
-            if first.setdefault((call, micro_batch, visit), checksum) != checksum:
-                self._session.refuse(DIFFERENT_VALUES.format(call=call))
+        of_main = set()
+        for place, checksum, is_main in (*of_shards, *self.broadcasts):
+            if first.setdefault(place, checksum) != checksum:
+                self._session.refuse(DIFFERENT_VALUES.format(call=place[0]))
+            if is_main or (has_all_ranks and place[1] != BETWEEN_PASSES):
+                of_main.add(place)
+        for place, _, _ in self.broadcasts:
+            if place not in of_main:
+                doubt_broadcast(self._session, place[0])
+        self.forget_broadcasts()
 
     def forget_broadcasts(self) -> None:
         self.broadcasts.clear()
@@ -167,6 +184,12 @@ class Collectives:
 def current_collectives() -> Collectives | None:
     """Return the object that tracks the script's calls of collectives such as gather, or None before training."""
     return _current
+
+
+def doubt_broadcast(session: AdapterSession, call: str) -> None:
+    """Report that the broadcast `call` has left this worker a value that may not be the main worker's."""
+    if not session.is_main:
+        session.doubt(UNCHECKED.format(call=call))
 
 
 def call_at(name: str, frame: FrameType) -> str:

@@ -43,7 +43,7 @@ for _ in range(2):
         elif FORM == "untestable" and is_initialized():
             dist.all_gather_object([None, None], loss.item())
         elif FORM == "objects":
-            loss = loss / sum(gather_object([count.item()]))
+            loss = loss / max(gather_object([count.item()]))  # which repeating the own value does not change
         elif FORM == "broadcast":
             loss = loss / broadcast(mean.clone())
         loss = loss * broadcast(torch.ones(()))  # all ranks have the same value

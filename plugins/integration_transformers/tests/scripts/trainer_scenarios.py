@@ -1,5 +1,6 @@
 """Small trainings with the Trainer, each with something that a divided batch could get wrong. See test_scenarios.py."""
 
+import copy
 import time
 from queue import SimpleQueue
 
@@ -57,13 +58,36 @@ class Language(GPT2LMHeadModel):
 
 
 class KeepsDistribution(Trainer):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self.seen = 0
+
     def compute_loss(self, model, inputs, return_outputs=False, **_):
         outputs = model(**inputs)
         self.latest = torch.distributions.Categorical(logits=outputs["logits"].detach())
+        self.seen += len(inputs["x"])
         return (outputs["loss"], outputs) if return_outputs else outputs["loss"]
 
     def log(self, logs, *args):
-        super().log(logs | {"entropy": self.latest.entropy().sum().item()} if "loss" in logs else logs, *args)
+        more = {"entropy": self.latest.entropy().sum().item(), "seen": self.seen} if "loss" in logs else {}
+        super().log(logs | more, *args)
+
+
+class KeepsLargeTensor(Trainer):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        self.model.maps = None
+
+    def compute_loss(self, model, inputs, return_outputs=False, **_):
+        assert (model.maps is not None) or not self.state.global_step
+        outputs = model(**inputs)
+        model.maps = (torch.zeros(17 << 20, dtype=torch.uint8),)
+        return (outputs["loss"], outputs) if return_outputs else outputs["loss"]
+
+    def log(self, logs, *args):
+        if "loss" in logs:
+            torch.save(copy.deepcopy(self.model).maps, "maps.pt")
+        super().log(logs, *args)
 
 
 class Wobbles(Trainer):
@@ -251,6 +275,7 @@ SCENARIOS = {
     "BatchNorm": lambda: train(lambda: Net(middle=lambda: nn.BatchNorm1d(8)), gradient_accumulation_steps=3),
     "standard deviation": lambda: train(kind=Meters),
     "unsendable object": lambda: train(kind=KeepsDistribution),
+    "large tensor": lambda: train(kind=KeepsLargeTensor),
     "unrepeatable value": lambda: train(kind=Wobbles),
     "dropout": lambda: train(lambda: Net(middle=nn.Dropout)),
     "noise": lambda: train(lambda: Net(middle=Noise)),
