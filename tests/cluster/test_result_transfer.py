@@ -19,7 +19,7 @@ from orch_core.contracts.launch import AgentState
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.cluster.output.status_lines import Holding
-from orch_runtime.cluster.results import host_release, sender
+from orch_runtime.cluster.results import host_release, intake, script_files, sender
 from orch_runtime.cluster.results.receiver import ResultReceiver
 from orch_runtime.cluster.results.sender import ResultSender
 from orch_runtime.frontend.output.final_state import Role, judge
@@ -206,6 +206,7 @@ def run_script(lab, host, slot="w0", setup=(), training=(), unseen=()):
     record.add_training()
     write(training, Use.WRITTEN | Use.DIRECT)
     write(unseen, Use.NONE)
+    return record
 
 
 def delivered(lab):
@@ -223,6 +224,75 @@ def test_the_scripts_own_files_are_delivered_but_no_data_set_or_cache(lab):
     lab.sender("h").finish()
     expected = {"config.json": "1", "out/tokenizer/vocabulary": "2", "out/model.pt": "3", "model.safetensors": "4"}
     assert delivered(lab) == expected
+
+
+def test_the_setups_downloads_secrets_and_links_stay_on_the_host(lab, monkeypatch):
+    monkeypatch.setattr(script_files, "SETUP_BYTES", 10)
+    setup = {
+        "config": "1",
+        ".env": "2",
+        "out/.aws/key": "2",
+        "images.tar": "3" * 11,
+        "data/a": "4",
+        "out/a": "5" * 6,
+        "out/b": "6" * 6,
+    }
+    record = run_script(
+        lab, "h", setup=setup.items(), training=[("data/a.lock", ""), ("out/model", "7"), (".netrc", "9")]
+    )
+    os.symlink(".env", "link")
+    record.add_pause("/", time.time() + 10)  # a replacement's set-up
+    Path("download").write_text("8" * 11)
+    os.utime("download", (time.time() + 20,) * 2)
+    lab.sender("h").finish()
+    assert delivered(lab) == {"config": "1", "data/a.lock": "", "out/model": "7"}
+
+
+@pytest.mark.parametrize(("use", "is_sent"), [(Use.NONE, False), (Use.CREATED_IN_SETUP, True), (Use.DECLARED, True)])
+def test_only_a_folder_that_belongs_to_the_job_is_searched(lab, use, is_sent):
+    record = run_script(lab, "h", unseen=[(str(lab.root / "tmp" / "other"), "1")])
+    record.add(str(lab.root / "tmp"), Use.FOLDER | use)
+    assert [Path(file.path).name for file in lab.sender("h")._files()] == ["other"] * is_sent
+
+
+def test_an_unrecorded_file_that_keeps_growing_is_named_and_skipped(lab, monkeypatch):
+    def get(self, *args, plain=sender._Files.get):
+        with open("growing", "a") as file:
+            file.write("more")
+        return plain(self, *args)
+
+    monkeypatch.setattr(sender._Files, "get", get)
+    monkeypatch.setattr(sender, "KEPT_S", 5)
+    run_script(lab, "h", training=[("model", "1")], unseen=[("growing", "2")])
+    lab.sender("h").finish()
+    assert delivered(lab) == {"model": "1"}
+    assert "growing, because another program" in (lab.folder / "agents" / "h.out").read_text()
+
+
+def test_the_report_on_a_hosts_files_looks_at_each_folder_once(lab, monkeypatch):
+    asked = []
+    monkeypatch.setattr(script_files, "may_vanish", lambda _, path: asked.append(path) or True)
+    record = run_script(lab, "h", training=[("a", "1")])
+    files = script_files.ScriptFiles(lab.job, Path(".orch/job@h").absolute())
+    assert len(files.recorded()) == 1
+    Path("b").touch()
+    record.add(os.path.abspath("b"), Use.WRITTEN | Use.DIRECT)
+    assert (len(files.recorded()), len(asked)) == (2, 1)
+
+
+@pytest.mark.parametrize(("order", "mark"), [((2, 1), ""), ((1, 2), "\0")], ids=["late", "binary"])
+def test_an_earlier_part_of_a_log_that_cannot_be_joined_is_kept_beside_it(lab, order, mark):
+    for number in order:
+        run_script(lab, f"h{number}", training=[("log", f"{number}{mark}\n")])
+        os.utime("log", (number,) * 2)
+        lab.sender(f"h{number}").finish()
+    assert delivered(lab) == {"log": f"2{mark}\n", "log.earlier-1": f"1{mark}\n"}
+
+
+def test_rows_that_differ_only_in_their_time_are_joined_once():
+    old = b"10:00:00 start\n10:00:01 step 1\n10:00:02 step 2\n"
+    new = b"11:00:00 start\n11:00:02 step 2\n11:00:03 step 3\n"
+    assert intake._joined(old, new) == b"10:00:00 start\n10:00:01 step 1\n" + new
 
 
 @pytest.mark.parametrize("slots", [("w0", "w1"), ("w1", "w0")])

@@ -28,7 +28,7 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.local import kept_files, subprocess_backups
 from orch_runtime.local.kept_files import Clash, KeptFiles
 from orch_runtime.local.output_record import OutputRecord, Use
-from orch_runtime.worker.outputs import differences, shared_logs, updated_files
+from orch_runtime.worker.outputs import differences, pass_writes, shared_logs, updated_files
 from orch_runtime.worker.outputs.file_events import unobserved
 from orch_runtime.worker.outputs.loop_points import Place, Point
 from orch_runtime.worker.outputs.script_outputs import IncompleteEnd, ScriptOutputs
@@ -334,16 +334,82 @@ def test_a_line_that_a_later_setup_appends_again_is_in_the_log_once(job, slot):
         append("log", "row\n")
         job.reach(1)
     with job.worker(slot):
-        append("log", "10:05:31 started\n")
+        append("log", "10:00:00 started\n")
         job.reach(1)
     assert (read("log"), job.warnings, job.flaws) == ("10:00:00 started\nrow\n", [], [])
+    kept = "removed-rows" if slot == "w0" else "other-workers/w1.2"
+    assert read(job.outputs._folder / kept / "log") == "10:00:00 started\n"
 
 
-def test_a_new_line_of_a_later_setup_stays(trained):
-    with trained.worker():
-        append("out/log", "header\nresumed\n")
-        trained.train()
-    assert (read("out/log"), trained.warnings) == ("header\n1\nresumed\n", [])
+@pytest.mark.parametrize("block", ["{{\n  lr: {}\n}}\n", "Started at 10:00:0{}\n"])
+def test_a_later_setups_block_stays_whole_if_any_of_it_is_new(job, block):
+    for number in range(2):
+        with job.worker():
+            append("log", block.format(number))
+            job.reach(0)
+    assert (read("log"), job.flaws) == (block.format(0) + block.format(1), [])
+    assert ["more than once" in text for text in {*job.warnings}] == [True]
+
+
+def open_on_another_worker(job, text):
+    with unobserved():
+        other = OutputRecord(job.outputs._folder, "w1", job.started_at, resumes=False)
+        other.add_writer(os.path.abspath("log"), "set-up", "0 w1.1")
+        append("log", text)
+
+
+def test_recurring_lines_stay_in_a_log_that_all_workers_open_but_only_one_writes(job):
+    with job.worker():
+        append("log", "Net(\n)\n)\n")
+        open_on_another_worker(job, "")
+        job.reach(0)
+    assert (read("log"), job.warnings) == ("Net(\n)\n)\n", [])
+
+
+def test_a_shared_log_loses_the_row_at_the_top_of_the_first_epoch_on_a_return_to_the_start(job):
+    for is_first in (True, False):
+        with job.worker(is_adapted=False, is_killed=is_first) as outputs:
+            append("log", "header\n")
+            open_on_another_worker(job, "header\n" * is_first)
+            meet_others, outputs.meet_others = outputs.meet_others, lambda: None
+            job.reach(0, min(Place))
+            append("log", "epoch 0\n")
+            job.reach(0)
+            meet_others()
+            append("log", "step 1\n")
+            job.reach(1)
+        job.step = 0
+    assert (read("log").count("epoch 0"), read("log").count("step 1"), job.flaws) == (1, 1, [])
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_the_repetition_of_run_once_destroys_no_data(job, removes):
+    Path("data").write_text("rows")
+    os.utime("data", (1, 1))
+    for slot in ("w0", "w1"):
+        with job.worker(slot, is_adapted=False, is_killed=True) as outputs:
+            job.train()
+            with outputs.for_job(), outputs.attempt("once", 1):
+                if slot == "w0":
+                    as_script(
+                        "Path('packed').write_text('rows'); removes and Path('data').unlink()",
+                        Path=Path,
+                        removes=removes,
+                    )
+    assert read("packed" if removes else outputs._folder / "removed-rows" / "packed") == "rows"
+    assert (["written packed" in text for text in job.warnings], job.flaws) == ([True] * removes, [])
+
+
+def test_an_open_binary_file_is_searched_for_a_shards_loss_only_a_few_times(job, monkeypatch):
+    reads = []
+    with job.worker(is_adapted=False) as outputs, open("events", "wb") as file, open("idle", "w"):
+        job.reach(0)
+        with outputs.in_trial():
+            monkeypatch.setattr(pass_writes.log_lines, "read", lambda path, *_: reads.append(path) or [])
+        for step in range(1, 30):
+            file.write(b"\0")
+            job.reach(step)
+    assert reads == [os.path.abspath("events")] * pass_writes.COMPARED_ROWS
 
 
 @pytest.mark.parametrize("is_read", [False, True])
@@ -692,7 +758,7 @@ def as_script(source, **names):
     ("write", "wrong"),
     [
         ("with open('rows', 'a') as file: print('loss', value, file=file)", "rows"),
-        ("print('loss', value, file=log)", "log"),
+        ("print('loss', value, file=log)", ""),  # a data set or a thread may write such lines
         ("torch.save(value, 'outputs.pt')", "outputs.pt"),
         ("torch.save('weights', 'model.pt')", ""),
         ("value or print('a single notice', file=log)", ""),
@@ -733,13 +799,15 @@ def test_a_main_workers_log_with_the_loss_of_its_own_shard_fails_the_job(job, of
     assert ["writes log before the backward pass" in text for text in job.flaws] == [True] * fails
 
 
-def test_a_job_whose_files_ray_will_delete_fails(job, monkeypatch):
+@pytest.mark.parametrize("module", ["__main__", "wandb"])
+def test_a_job_fails_if_ray_will_delete_the_scripts_own_files(job, monkeypatch, module):
     (cache := Path("runtime_resources/working_dir_files/package")).mkdir(parents=True)
     monkeypatch.chdir(cache)
     with job.worker():
         job.train()
-        torch.save(1, "model.pt")
-    assert [text.startswith("Ray will delete model.pt") for text in job.flaws] == [True]
+        as_script("torch.save(1, 'model.pt')", __name__=module)
+    named = [[text.startswith("Ray will delete model.pt") for text in texts] for texts in (job.flaws, job.warnings)]
+    assert named == ([[True], []] if module == "__main__" else [[], [True]])
 
 
 @pytest.mark.parametrize("first", ["w0", "w1"])

@@ -1,12 +1,11 @@
 """The copying of one remote host's checkpoints and saved files to the submitting host."""
 
 import os
-import re
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import takewhile
+from itertools import accumulate, count, takewhile
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -19,6 +18,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.filesystem import write_atomically
 from orch_runtime.checkpoints import exports, local_copies, manifests, runs, tensor_pool
 from orch_runtime.frontend.output.read_progress import sized
+from orch_runtime.local.log_lines import rows, without_clock
 from orch_runtime.local.saved_files import Call, SavedFile
 from orch_runtime.local.temporary_places import is_package_cache
 from orch_runtime.protocol.checkpoint.names import run_id
@@ -121,6 +121,9 @@ class Intake:
         target = root / inside
         earlier = received.get(str(target))
         if earlier is not None and (earlier.run, earlier.call) >= (self._run, file.call):
+            is_earlier_part = file.is_log and not file.is_copy and earlier.run == self._run and earlier.call > file.call
+            if is_earlier_part:  # a preempted host has delivered after its successor
+                self._keep_beside(target, b"".join(self._pieces(key, file)))
             return None
         if earlier is not None and file.is_copy and not earlier.is_copy:
             return None
@@ -132,8 +135,14 @@ class Intake:
         is_continued = file.is_log and is_same_job and earlier is not None and not earlier.is_copy and target.exists()
 
         def copy(output: IO[bytes]) -> None:
-            pieces = (self._source.get(key, start, start + PIECE) for start in range(0, file.size, PIECE))
-            for piece in [_joined(target.read_bytes(), b"".join(pieces))] if is_continued else pieces:
+            pieces: Iterable[bytes] = self._pieces(key, file)
+            if is_continued:
+                old, new = target.read_bytes(), b"".join(pieces)
+                is_binary = b"\0" in old + new
+                if is_binary and not new.startswith(old):
+                    self._keep_beside(target, old, is_replaced=True)
+                pieces = [new if is_binary else _joined(old, new)]
+            for piece in pieces:
                 progress(output.write(piece))
             if target.exists() and (earlier is None or earlier.stamp != _stamp(target) or is_continued):
                 self._keep(target, self._path / REPLACED / self._run / inside)
@@ -142,6 +151,18 @@ class Intake:
         write_atomically(target, copy)
         received[str(target)] = _Received(self._run, file.call, _stamp(target), file.is_copy)
         return target
+
+    def _pieces(self, key: str, file: SavedFile) -> Iterator[bytes]:
+        return (self._source.get(key, start, start + PIECE) for start in range(0, file.size, PIECE))
+
+    def _keep_beside(self, log: Path, part: bytes, *, is_replaced: bool = False) -> None:
+        """Store an earlier `part` of a `log` beside it, unless the log keeps that part."""
+        if not is_replaced and log.exists() and part in log.read_bytes():
+            return
+        places = (log.with_name(f"{log.name}.earlier-{number}") for number in count(1))
+        place = next(place for place in places if not place.exists() or place.read_bytes() == part)
+        write_atomically(place, part)
+        self._announce(f"an earlier part of {log} is in {place}")
 
     def _keep(self, file: Path, kept: Path) -> None:
         """Back up the local `file` at the path `kept`, before a file from a remote host replaces it.
@@ -167,27 +188,32 @@ class Intake:
         due_at = time.monotonic() + PROGRESS_S
         done = 0
 
-        def count(more: int) -> None:
+        def add(more: int) -> None:
             nonlocal done, due_at
             done += more
             if time.monotonic() >= due_at:
                 due_at = time.monotonic() + PROGRESS_S
                 self._announce(f"copying {what} from {self._delivery.host}: {sized(done)} of {sized(size)}")
 
-        return count
+        return add
 
 
 def _joined(old: bytes, new: bytes) -> bytes:
     """Return a log that one host has begun and another has continued, with its header and repeated rows only once."""
-    if new.startswith(old) or b"\0" in old + new:
+    if new.startswith(old):
         return new
-    pairs = zip(old.splitlines(keepends=True), new.splitlines(keepends=True), strict=False)
-    header = sum(len(line) for line, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
-    rest = new[header:]
-    first_row = re.escape(rest.partition(b"\n")[0])
-    starts = (match.start() for match in re.finditer(b"^" + first_row, old, re.MULTILINE))
-    overlap = next((start for start in starts if start >= header and rest.startswith(old[start:])), len(old))
-    return old[:overlap] + rest
+    old_lines, new_lines = old.splitlines(keepends=True), new.splitlines(keepends=True)
+    pairs = zip(old_lines, new_lines, strict=False)
+    header = [*takewhile(lambda pair: without_clock(pair[0]) == without_clock(pair[1]), pairs)]
+    restarts = [line for first, line in header if line != first and not rows([line])]  # such as "Started at 10:00:00"
+    old_rest, rest = old_lines[len(header) :], new_lines[len(header) :]
+    texts = [*map(without_clock, old_rest)]
+    old_text, new_text = memoryview(b"".join(texts)), b"".join(map(without_clock, rest))
+    offsets = accumulate(map(len, texts[:-1]), initial=0)
+    overlap = next((row for row, at in enumerate(offsets) if new_text.startswith(old_text[at:])), len(old_rest))
+    if not (rows(old_rest[overlap:]) or b"".join(rest).startswith(b"".join(old_rest[overlap:]))):
+        overlap = len(old_rest)  # a line without a number may rightly recur at another time
+    return b"".join([*old_lines[: len(header) + overlap], *restarts, *rest])
 
 
 def _open(place: Path | str) -> CheckpointStore:

@@ -16,7 +16,7 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.checkpoints import local_copies, manifests, runs
 from orch_runtime.checkpoints.combined_store import CombinedStore
 from orch_runtime.cluster.output.status_lines import Holding
-from orch_runtime.cluster.results import script_files
+from orch_runtime.cluster.results.script_files import ScriptFiles
 from orch_runtime.local import saved_files
 from orch_runtime.local.priority import reset_priority
 from orch_runtime.local.saved_files import SavedFile
@@ -47,6 +47,8 @@ class ResultSender:
         self._host = host
         self._announce = announce
         self.address = os.environ.get(VARIABLE, "")  # changes if the submitting host moves
+        self._own = ScriptFiles(job, path)
+        self._skipped: set[str] = set()  # files that another program keeps changing
         self._thread: threading.Thread | None = None
         self._is_sending = threading.Event()
         self._reporter = threading.Thread(target=self._report_files, name="orch-files-at-risk", daemon=True)
@@ -59,7 +61,7 @@ class ResultSender:
     def _report_files(self) -> None:
         reported = Holding(False)
         while not self._is_sending.wait(REPORT_S):
-            files = script_files.recorded(self._job, self._path)
+            files = self._own.recorded()
             if (holding := _holding(files, (), ran_end=False)) != reported:
                 self._announce((reported := holding).message())
 
@@ -99,7 +101,7 @@ class ResultSender:
             {name for checkpoints in held.values() for name in checkpoints}, key=manifests.age_of, reverse=True
         )
         folders = [place for place, checkpoints in held.items() if checkpoints and may_vanish(self._job, Path(place))]
-        holding = _holding([file for file in files if may_vanish(self._job, Path(file.path))], folders, ran_end=ran_end)
+        holding = _holding([file for file in files if self._own.may_vanish(file.path)], folders, ran_end=ran_end)
         if at_risk := bool(holding.places):
             self._announce(holding.message())
         if names or files:
@@ -117,13 +119,16 @@ class ResultSender:
 
     def _files(self) -> list[SavedFile]:
         """Return the script's files that would be lost with this host, and saved files in the job's folder."""
-        saved = {
+        saved = self._saved()
+        own = (file for file in self._own.found() if file.path not in saved and file.path not in self._skipped)
+        return [*saved.values(), *own]
+
+    def _saved(self) -> dict[str, SavedFile]:
+        return {
             os.path.realpath(file.path): file
             for file in saved_files.found(self._path, Path.cwd())
             if not lasts_on_hosts(self._job.spec, file.path) or Path(file.path).is_relative_to(self._path)
         }
-        own = (file for file in script_files.found(self._job, self._path) if file.path not in saved)
-        return [*saved.values(), *own]
 
     def _places(self) -> Iterator[str]:
         """Yield this host's folders whose checkpoints must be copied to the host that submitted the job."""
@@ -136,10 +141,16 @@ class ResultSender:
 
     def _send(self, stores: Sequence[CheckpointStore], names: Sequence[str]) -> None:
         offered = _Files(files := self._files())  # a worker of another host may have replaced one in a shared folder
-        with closing(Connection.dial(self.address, self._job.token)) as connection:
-            connection.send(codec.encode(Delivery(self._host, tuple(names), tuple(files))))
-            if error := serve(CombinedStore([offered, *stores], offered), connection):
-                raise OSError(error)
+        try:
+            with closing(Connection.dial(self.address, self._job.token)) as connection:
+                connection.send(codec.encode(Delivery(self._host, tuple(names), tuple(files))))
+                if error := serve(CombinedStore([offered, *stores], offered), connection):
+                    raise OSError(error)
+        finally:
+            for path in offered.changed:
+                if not self._own.is_recorded(path) and os.path.realpath(path) not in self._saved():
+                    self._skipped.add(path)
+                    self._announce(f"{self._host} does not send {path}, because another program is still writing it")
 
     def _report_wait(self, state: RetryCallState) -> None:
         if state.attempt_number == 1 and state.outcome is not None:
@@ -157,6 +168,7 @@ class _Files(ReadOnlyStore):
 
     def __init__(self, files: Sequence[SavedFile]) -> None:
         self._files = {f"{FILE}{index}": file for index, file in enumerate(files)}
+        self.changed: set[str] = set()
 
     def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
         offered = self._files[key]
@@ -165,6 +177,7 @@ class _Files(ReadOnlyStore):
             data = file.read(-1 if stop is None else stop - start)
             status = os.fstat(file.fileno())
         if (status.st_size, status.st_mtime_ns) != (offered.size, offered.modified_ns):
+            self.changed.add(offered.path)
             raise OSError(f"{offered.path} has changed since it was offered")
         return data
 

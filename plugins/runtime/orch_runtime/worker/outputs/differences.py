@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
 from orch_core.contracts.ids import MAIN
+from orch_runtime.local import log_lines
 from orch_runtime.local.kept_files import shown
 from orch_runtime.local.output_record import OutputRecord, Use, folders_above
-from orch_runtime.worker.outputs import log_lines
 from orch_runtime.worker.outputs.open_writers import size_of
 from orch_runtime.worker.user_code.script_code import is_own_module
 
@@ -21,6 +21,8 @@ NAMED = 8
 NAMED_LENGTH = 300
 SETUP_MINUTES = 10
 NUMBER = re.compile(r"\d+")
+RANK = re.compile(r"\b((local_|global_|get_)?rank|(local_)?process_index)\b", re.IGNORECASE)
+ARTIFACT = re.compile(r"\buse_(artifact|model)\(")
 IDENTITY = re.compile(r"""["']RANK["']|ORCH_WORKER|getpid|gethostname""")  # not LOCAL_RANK, which is 0 everywhere
 GROUP_TEST = re.compile(r"\bdist(ributed)?\.get_rank\(")
 
@@ -101,6 +103,14 @@ def per_rank_files(record: OutputRecord) -> set[str]:
 def tells_workers_apart() -> bool:
     """Return whether the script mentions something by which the rows of its workers may differ."""
     return _mentions(IDENTITY)
+
+
+def mentions_rank() -> bool:
+    return _mentions(RANK)
+
+
+def mentions_artifacts() -> bool:
+    return _mentions(ARTIFACT)
 
 
 @functools.cache

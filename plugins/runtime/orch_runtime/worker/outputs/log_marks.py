@@ -205,6 +205,20 @@ class LogMarks:
             self.forget(path)
 
 
+def set_aside(outputs: Path, path: str, start: int = 0) -> None:
+    """Add what the file `path` has after the offset `start` to the removed rows in the folder `outputs`.
+
+    A whole file gets a copy of its own, because it may be binary.
+    """
+    copy = outputs / REMOVED / os.path.basename(path)
+    copy.parent.mkdir(exist_ok=True)
+    while not start and copy.exists():
+        copy = copy.with_name(f"{copy.name}~")
+    with open(path, "rb") as file, open(copy, "ab") as removed:
+        file.seek(start)
+        shutil.copyfileobj(file, removed, PIECE_BYTES)
+
+
 def _pieces(file: BinaryIO, start: int, stop: int) -> Iterator[bytes]:
     for offset in range(start, stop, PIECE_BYTES):
         yield os.pread(file.fileno(), min(PIECE_BYTES, stop - offset), offset)

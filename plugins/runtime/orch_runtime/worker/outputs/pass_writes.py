@@ -1,7 +1,8 @@
 """The check for a file that the script writes before `backward()`, in code that runs for each shard and in trials.
 
 A log then gets several rows where plain Python writes one, and a saved tensor is that of one shard. The check needs to
-see two passes of one step write, or a shard's loss in the rows, so that a library's single warning fails no job.
+see two passes of one step open the file, or a shard's loss in the rows. Lines in a log that stays open prove nothing,
+because a data set, a thread or a progress bar may have written them.
 """
 
 import re
@@ -11,9 +12,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from orch_runtime.local import log_lines
 from orch_runtime.local.kept_files import is_text, shown
 from orch_runtime.local.output_record import OutputRecord
-from orch_runtime.worker.outputs import log_lines
 from orch_runtime.worker.outputs.differences import tells_workers_apart
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, unobserved
 from orch_runtime.worker.outputs.interrupted_block import FailAtEnd
@@ -28,19 +29,16 @@ DECIMAL = re.compile(rb"-?\d+\.(\d{3,})")
 COMPARED_ROWS = 20  # of each log
 MATCHES = 3  # rows with a shard's loss that cannot be chance
 
-type OpenLogs = Callable[[], dict[str, str]]  # flushes them, and returns the file that gets each one's lines
-
 
 class PassWrites:
     """An observer of the files that one worker's script writes in its passes."""
 
-    def __init__(self, record: OutputRecord, open_logs: OpenLogs, fail_at_end: FailAtEnd) -> None:
+    def __init__(self, record: OutputRecord, fail_at_end: FailAtEnd) -> None:
         self._record = record
-        self._open_logs = open_logs
         self._fail_at_end = fail_at_end
         self._divides_batches = False  # unlike a loop over shards, which the script has written itself
         self.is_in_trial = False
-        self._logs: dict[str, tuple[str, int]] = {}  # for each, the file that gets its lines, and that file's size
+        self._logs = defaultdict[str, list[int]](list)  # the sizes of each log whenever the trial has opened it
         self.appended: dict[str, int] = {}  # the logs that this step's passes have opened, with their sizes then
         self._matches = defaultdict[str, list[bool]](list)  # whether each compared row of a log has a shard's loss
         self._saved = defaultdict[str, set[int]](set)  # the checksums of each file's versions in the trial
@@ -48,18 +46,16 @@ class PassWrites:
     @contextmanager
     def in_trial(self) -> Iterator[None]:
         """Return a context for several passes whose results are discarded."""
-        with unobserved():
-            self._logs = {path: (file, size_of(file)) for path, file in self._open_logs().items()}
+        self._logs.clear()
         self._divides_batches = self.is_in_trial = True
         try:
             yield
         finally:
             self.is_in_trial = False
         with unobserved():
-            self._open_logs()
-            for path, (file, size) in self._logs.items():
-                statements = Counter(log_lines.DIGITS.sub(b"", line) for line in log_lines.read(file, size))
-                if any(count > 1 for line, count in statements.items() if line.strip()):
+            for path, sizes in self._logs.items():
+                statements = Counter(log_lines.DIGITS.sub(b"", line) for line in log_lines.read(path, sizes[0]))
+                if len(sizes) > 1 and any(count > 1 for line, count in statements.items() if line.strip()):
                     self._fail(path)
             self._record.refresh()
             for path, versions in self._saved.items():
@@ -80,7 +76,7 @@ class PassWrites:
             if self.is_in_trial:
                 self._saved.setdefault(path, set())
         elif self.is_in_trial:
-            self._logs.setdefault(path, (path, size_of(path)))
+            self._logs[path].append(size_of(path))
         elif shard is not None and not self._record.is_adapted:  # a framework's micro-batches have rows of their own
             self.appended.setdefault(path, size_of(path))
             self._record.add_writer(path, f"step {step}", f"shard {shard}")
@@ -90,12 +86,13 @@ class PassWrites:
     def compare_rows(self, open_logs: Mapping[str, int], losses: Callable[[], tuple[float, float]]) -> None:
         """Look for a shard's loss in the last step's rows. A trial skips those that only the main worker writes.
 
-        `open_logs` has their sizes before the step. `losses` returns the loss of this worker's shard, and the batch's.
+        `open_logs` has the earlier sizes of those that have grown. `losses` returns this shard's loss, and the batch's.
         """
         sizes = {**open_logs, **self.appended} if self._divides_batches else {}
         self.appended.clear()
         for path, size in sizes.items():
-            if len(matches := self._matches[path]) < COMPARED_ROWS and (rows := log_lines.read(path, size)):
+            if len(matches := self._matches[path]) < COMPARED_ROWS and size_of(path) > size:
+                rows = log_lines.read(path, size)  # a binary file has none, and uses up its attempts too
                 own, whole = losses()
                 numbers = ((float(match[0]), len(match[1])) for match in DECIMAL.finditer(b"".join(rows)))
                 matches.append(any(round(own, digits) == number != round(whole, digits) for number, digits in numbers))

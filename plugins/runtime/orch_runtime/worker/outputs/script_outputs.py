@@ -14,12 +14,13 @@ from typing import NoReturn
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_runtime.checkpoints.runs import STORED
+from orch_runtime.local import log_lines
 from orch_runtime.local.kept_files import KeptFiles, link_folder, outputs_folder, shown
 from orch_runtime.local.output_record import CLOCK_LAG_S, OutputRecord, Use, is_within
 from orch_runtime.local.subprocess_backups import SubprocessBackups
 from orch_runtime.local.temporary_places import is_package_cache
 from orch_runtime.local.unfinished_save import UnfinishedSave
-from orch_runtime.worker.outputs import contested_paths, differences, log_lines, old_stops
+from orch_runtime.worker.outputs import contested_paths, differences, old_stops
 from orch_runtime.worker.outputs.differences import listed
 from orch_runtime.worker.outputs.doubled_rows import FRAMEWORK_REMEDY, OWN_REMEDY, DoubledRows
 from orch_runtime.worker.outputs.file_events import FileEvent, Operation, before_child_processes, listening, unobserved
@@ -38,7 +39,7 @@ from orch_runtime.worker.outputs.setup_links import SetupLinks
 from orch_runtime.worker.outputs.setup_subprocesses import SetupSubprocesses
 from orch_runtime.worker.outputs.shared_logs import SharedLogs
 from orch_runtime.worker.outputs.training_writes import ScriptPosition, TrainingWrites
-from orch_runtime.worker.outputs.updated_files import UpdatedFiles, is_loading_samples
+from orch_runtime.worker.outputs.updated_files import UpdatedFiles, is_by_script, is_loading_samples
 from orch_runtime.worker.process import result_warnings
 from orch_runtime.worker.process.settings import WorkerSettings
 
@@ -83,13 +84,14 @@ class ScriptOutputs:
         self._position = position
         self._report = warn
         self._fail_at_end = fail_at_end
-        self.attempts = SetupAttempts(setting, position, self._is_own, self._warn, self.stop, restart)
+        self.attempts = SetupAttempts(setting, position, self._is_own, self.warn, self.stop, restart)
         self.main_progress: MainProgress | None = None
         self.before_final_write: Callable[[], None] = lambda: None
         self.is_fast_forwarding = position.is_fast_forwarding
         self.is_same_on_all: Callable[[], bool] = lambda: position.shard() is None and not self._record.is_adapted
         self._old_rows: dict[str, int] = {}  # the sizes of the logs that have kept rows of steps that run again
         self._old_rows_until = 0  # the last of those steps
+        self._own_in_cache: set[str] = set()  # the files in Ray's package cache that the script itself has written
         self._is_watching = False
         self._last_event: FileEvent | None = None  # of the script's thread, since the last point of the loop
         self._once: OnceWrites | None = None  # within `attempt`
@@ -148,16 +150,16 @@ class ScriptOutputs:
         self._save = UnfinishedSave(folder, job_folder)
         if name == MAIN:
             self._repair_save()
-        self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self._warn)
+        self._keeper = FileKeeper(KeptFiles(folder), f"{job_folder}/{name}/", record, self._writers, self.warn)
         self._keeper.adopt(from_all=False)
         self._subprocesses = SetupSubprocesses(SubprocessBackups(folder), record, self._keeper, self._is_precious)
-        self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self._warn, self._is_own)
+        self._setup = RepeatedSetup(record, self._keeper, self._subprocesses, self.warn, self._is_own)
         self._setup.put_back(also_for_others=True)
         self._logs = LogMarks(folder, record.root, self._writers)
         self._updates = UpdatedFiles(folder, record.root, run, self._fail_at_end, first_run=record.began_at)
         self._links = SetupLinks(record)
-        self._appends = SetupAppends(record, setting.process, self._writers, self._fail_at_end)
-        self._passes = PassWrites(record, self._open_logs, self._fail_at_end)
+        self._appends = SetupAppends(folder, record, setting.process, self._writers, self.warn, self._fail_at_end)
+        self._passes = PassWrites(record, self._fail_at_end)
         self._doubled = DoubledRows(record, is_resumed=bool(spec.resume))
         self._joins_others = name != MAIN and incarnation > 1
         if name == MAIN:
@@ -169,7 +171,7 @@ class ScriptOutputs:
                 run,
                 self._keeper,
                 self._writers,
-                self._warn,
+                self.warn,
                 self._fail_at_end,
                 first_run=record.began_at,
             )
@@ -181,7 +183,7 @@ class ScriptOutputs:
         else:
             self._shared_logs = SharedLogs(folder, setting.process, record, self._writers, self._appends.begun_anew)
         self._training = TrainingWrites(
-            record, self._keeper, self._writers, self._block, self._logs, self._position, self._warn, self._is_common
+            record, self._keeper, self._writers, self._block, self._logs, self._position, self.warn, self._is_common
         )
         self.attempts.start(folder, name, record, self._setup)
         self._is_watching = True
@@ -225,7 +227,8 @@ class ScriptOutputs:
         self.attempts.stop()
         self._is_watching = False
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
+        """Give a notice about the script's output, which a resumed job repeats."""
         self._record.add_warning(text)
         self._report(text)
 
@@ -330,9 +333,10 @@ class ScriptOutputs:
             return
         if self._shared_logs is not None:
             self._shared_logs.divert()
-        for path in self._appends.drop_copies(is_late=self._position.step() > 0):
+        for path, is_changed in self._appends.drop_copies(is_late=self._position.step() > 0).items():
             if self._block is not None and Use.LOG in self._record.use_of(path, MAIN):
-                self._logs.keep_rows(path)  # where the set-up's lines end and training's begin is now unknown
+                if is_changed:
+                    self._logs.keep_rows(path)  # where the set-up's lines end and training's begin is now unknown
             elif self._block is not None:
                 self._logs.forget(path)
 
@@ -366,7 +370,7 @@ class ScriptOutputs:
     def report_main_gap(self, *, unwatched: bool) -> None:
         """Warn that training has gone on without a main worker. See :meth:`main_only_files` for `unwatched`."""
         if files := self.main_only_files(unwatched=unwatched):
-            self._warn(
+            self.warn(
                 f"the main worker was replaced before step {self._position.step() + 1}, so what it writes to {files} "
                 f"may be incomplete: `run.once` and `run.save` write on whichever worker is alive"
             )
@@ -389,7 +393,10 @@ class ScriptOutputs:
             return
         self._once = OnceWrites(self._folder / kind, f"{self._setting.started_at} {self._setting.generation} {call}")
         with unobserved():
-            if lost := self._once.undo():
+            lost, left = self._once.undo()
+            if left:
+                self.warn(f"a call runs again after it has deleted a file and written {listed(left)}: check the result")
+            if lost:
                 text = f"a call that updates {listed(lost)} has run twice, so entries may be there twice: correct them"
                 self._fail_at_end(text, lost)
             if self._block is None and kind == "once":  # the main worker would make the call if it were alive
@@ -414,11 +421,6 @@ class ScriptOutputs:
         """Return a context for a trial's passes, in which the script must not write to its files."""
         return self._passes.in_trial() if self._is_watching and not self._is_in_setup else nullcontext()
 
-    def _open_logs(self) -> dict[str, str]:
-        self._flush()
-        diverted = {} if self._shared_logs is None else self._shared_logs.own_files()
-        return {path: path for path in self._writers.buffered} | diverted
-
     def _is_common(self) -> bool:
         return self.is_same_on_all() and not (is_loading_samples() or differences.tells_workers_apart())
 
@@ -439,7 +441,8 @@ class ScriptOutputs:
                 sizes = self._writers.sizes if self._writers else {}
                 self._flush()
                 if sizes or self._passes.appended:
-                    self._passes.compare_rows(sizes, self._position.losses)
+                    grown = dict(sizes.items() - self._writers.sizes.items())
+                    self._passes.compare_rows(grown, self._position.losses)
                 self._training.note_closed()
                 if self._block is None or self._block.present is None:
                     self._keeper.put_back()
@@ -550,7 +553,7 @@ class ScriptOutputs:
         if self._shared_logs is not None:
             self._shared_logs.end_setup()
         if self._block is not None and self._setting.spec.resume:
-            old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self._warn)
+            old_stops.undo(self._folder, self._record, self._writers, self._position.step(), self.warn)
         logs_with_old_rows = self._rewind_logs()
         if self.main_progress is not None and self._logs.point.place != Place.END:
             reached = self.main_progress.earlier.point
@@ -653,6 +656,8 @@ class ScriptOutputs:
                 self._doubled.observe(event)
         if is_script:
             self._last_event = event
+            if event.operation is not Operation.READ and is_package_cache(path) and is_by_script():
+                self._own_in_cache.add(path)
         if event.operation in OPENS and is_script and not event.is_descriptor:
             self._writers.note_open(path, 0 if event.operation is Operation.TRUNCATE else size_of(path))
         if event.operation in OPENS:
@@ -689,7 +694,7 @@ class ScriptOutputs:
             remedy = FRAMEWORK_REMEDY if self._record.is_adapted else OWN_REMEDY
             self._fail_at_end(f"several workers have appended the same rows to {listed(logs)}: {remedy}", logs)
         if self._record.is_adapted and (copies := differences.per_rank_files(self._record)):
-            self._warn(
+            self.warn(
                 f"{listed(copies)} are written per rank, but every worker sees all samples, so together they may have "
                 f"each sample several times: use only those of rank 0, or use `orch torchrun`"
             )
@@ -698,8 +703,15 @@ class ScriptOutputs:
         self._record.refresh()
         lost = [path for path in self._record.paths(Use.WRITTEN) if is_package_cache(path)]
         if lost and self._block is not None and not self._setting.results:
-            text = f"Ray will delete {listed(lost)} with its copy of the project: use an absolute path, or --on ray"
-            self._fail_at_end(text, [])
+            declared = self._record.paths(Use.DECLARED)
+            own = [path for path in lost if path in self._own_in_cache or any(is_within(path, top) for top in declared)]
+            text = (
+                f"Ray will delete {listed(own or lost)} with its copy of the project: use an absolute path, or --on ray"
+            )
+            if own:
+                self._fail_at_end(text, [])
+            else:  # a library's files may be incidental
+                self.warn(text)
 
     def _report_split_folders(self) -> None:
         earlier = self._training.earlier
@@ -707,7 +719,7 @@ class ScriptOutputs:
         self._record.refresh()
         created = setup.created | setup.asked_for.intersection(self._record.paths(Use.CREATED_IN_SETUP))
         if earlier and (folders := differences.split_output_folders(self._record, created, earlier, setup.began_at)):
-            self._warn(
+            self.warn(
                 f"a later set-up has chosen a new folder, so the script's files are spread over {listed(folders)}"
                 + ("" if self._record.is_adapted else ": name the folder after run.name or run.started_at")
             )

@@ -117,10 +117,6 @@ class SharedLogs:
                     self._record.add(path, Use.DIVERTED)
         self._unused = self._sizes()
 
-    def own_files(self) -> dict[str, str]:
-        """Flush the diverted logs, and return the file that gets the lines of each."""
-        return {path: str(self.own_path(path)) for path in self._sizes()}
-
     def note_rows(self, step: int) -> None:
         """Record the logs that training has begun to write. The main worker may have died before its first row."""
         if not self._undecided:

@@ -8,7 +8,7 @@ from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.patch_registry import Patch
-from orch_runtime.worker.outputs.differences import tells_workers_apart
+from orch_runtime.worker.outputs.differences import mentions_artifacts, mentions_rank, tells_workers_apart
 from orch_runtime.worker.outputs.script_outputs import ScriptOutputs
 from orch_runtime.worker.user_code.script_code import is_own_module
 
@@ -22,6 +22,10 @@ PATCH = Patch(
 MLFLOW = (
     "every worker runs the whole script, so mlflow.start_run() would open a run for each: call it, and log to it, "
     "under `if run.is_main:`"
+)
+ARTIFACTS = (
+    "every worker opens a W&B run of its own, because the script uses an artifact: to get one run, download it with "
+    "wandb.Api().artifact(), and call wandb.init() only on the main worker"
 )
 
 
@@ -60,18 +64,23 @@ class SingleTrackers:
         has_group = options.get("group") or os.environ.get("WANDB_RUN_GROUP")
         if self._is_copy() and not (has_group and tells_workers_apart()):  # W&B's pattern for a run per process
             if (options.get("mode") or os.environ.get("WANDB_MODE")) != "disabled":
+                if mentions_artifacts():  # a disabled run returns None for them
+                    self._outputs.warn(ARTIFACTS)
+                    return plain(*args, **options)
                 self._rely_on_main()
             options["mode"] = "disabled"
         return plain(*args, **options)
 
     def _open_mlflow(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         # MLflow has no run that discards its data.
-        self._has_mlflow_run |= self._is_copy() and not tells_workers_apart()
+        is_new = not ((args and args[0]) or options.get("run_id") or os.environ.get("MLFLOW_RUN_ID"))
+        self._has_mlflow_run |= is_new and self._is_copy() and not tells_workers_apart()
         self.check()
         return plain(*args, **options)
 
     def _open_events(self, plain: Callable[..., Any], writer: Any, folder: Any, *args: Any, **options: Any) -> Any:
-        if self._is_copy() and not tells_workers_apart():
+        may_be_per_worker = tells_workers_apart() or (mentions_rank() and any(map(str.isdigit, str(folder))))
+        if self._is_copy() and not may_be_per_worker:
             self._rely_on_main()
             folder = self._outputs.diverted(str(folder))
         return plain(writer, folder, *args, **options)
