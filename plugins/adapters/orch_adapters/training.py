@@ -691,14 +691,17 @@ class Training:
 
         `number` is that of the micro-batch, if :meth:`compute` has returned `outcome`. This worker can then compute the
         objects that could not be sent. Otherwise they get a stand-in, whose first use ends the job. So do large
-        tensors, which are rarely worth a further pass on every worker.
+        tensors in a job with several shards, because they are rarely worth a further pass on every worker.
         """
         if not (changes := outcome.changes):
             return
         table = self.state.dormant.table_for(changes)
         unsent = {path: change for path, change in changes.items() if change[0] == UNSENDABLE}
         if unsent and number is not None and not self.ranks and self.layout.loader.can_repeat_batch:
-            needed = [path for path in apply(table, unsent) if unsent[path] != TOO_LARGE or path in table.weights]
+            is_whole = self.run.shards == 1
+            needed = [
+                path for path in apply(table, unsent) if is_whole or unsent[path] != TOO_LARGE or path in table.weights
+            ]
             if needed and self._compute_again(number, unsent, [path for path in needed if path[:-1] not in unsent]):
                 # The other values are the agreed ones, because the workers' kernels may differ.
                 undone = {*undoable(changes)}

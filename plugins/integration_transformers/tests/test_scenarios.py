@@ -97,6 +97,14 @@ def test_a_large_tensor_that_the_loss_stores_costs_no_further_pass(tmp_path):
 
 
 @pytest.mark.thorough
+def test_a_job_with_one_shard_has_the_large_tensor_that_the_loss_stores(tmp_path):
+    environment = {**ENVIRONMENT, "ORCH_SHARDS": "1"}
+    (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["large tensor"], environment).values()
+    assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
+    assert ["computes such a batch again" in message for message in found.messages] == [True], found.messages
+
+
+@pytest.mark.thorough
 def test_batches_stay_whole_if_a_value_differs_between_equal_passes(tmp_path):
     (found,) = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, ["unrepeatable value"], ENVIRONMENT).values()
     assert found.ours == pytest.approx(found.plain, abs=1e-4), found.error
