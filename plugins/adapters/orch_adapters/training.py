@@ -78,9 +78,9 @@ from orch_runtime.api.trials import (
     summed,
 )
 from orch_runtime.api.variables import (
-    APPEND,
+    BIND,
+    OVERWRITE,
     UNSENDABLE,
-    Changes,
     IndirectState,
     Path,
     RebuiltState,
@@ -702,15 +702,12 @@ class Training:
             needed = [
                 path for path in apply(table, unsent) if is_whole or unsent[path] != TOO_LARGE or path in table.weights
             ]
-            if needed and self._compute_again(number, unsent, [path for path in needed if path[:-1] not in unsent]):
-                # The other values are the agreed ones, because the workers' kernels may differ.
-                undone = {*undoable(changes)}
-                changes = {
-                    path: change
-                    for path, change in changes.items()
-                    if path in undone or change[0] not in (UNSENDABLE, APPEND)
-                }
-                table = self.state.dormant.table_for(changes)
+            if needed and self._compute_again(number, [path for path in needed if path[:-1] not in unsent]):
+                # The plain variables get the agreed values, because the workers' kernels may differ.
+                plain = (path for path in undoable(changes) if path in table.entries)
+                agreed = {path: changes[path] for path in plain if changes[path][0] in (BIND, OVERWRITE)}
+                apply(self.state.dormant.table_for(agreed), agreed)
+                return
         failed = apply(table, changes)
         for path in (path for path in failed if path[:-1] not in failed):
             if self.ranks:
@@ -719,8 +716,8 @@ class Training:
             else:
                 self.stand_ins.put(table, path)
 
-    def _compute_again(self, number: int, unsent: Changes, named: list[Path]) -> bool:
-        """Compute the whole micro-batch `number` on this worker, and keep its changes to the `unsent` variables.
+    def _compute_again(self, number: int, named: list[Path]) -> bool:
+        """Compute the whole micro-batch `number` on this worker, and let it change the script's objects.
 
         Return False if the device has no room for that.
         """
@@ -741,7 +738,6 @@ class Training:
             except OutOfMemoryError:
                 self.stand_ins.restore(before, before.changes(copies=False))
                 raise
-            before.restore(undoable(before.changes(copies=False) | unsent))
             return []
 
         passes = self.trials.passes(self.trials.samples(self.sizes[: number + 1]), run_pieces)
