@@ -8,7 +8,6 @@ import pytest
 from orch_core.contracts.job import JobStatus
 from orch_runtime.messages.status import MissedWork
 from orch_runtime.protocol.leader.decisions import FLAW
-from orch_runtime.protocol.leader.main_worker import REPEATS_END, make_up_end
 from orch_runtime.protocol.leader.missed_work import REPEATS, REPEATS_WORK, YOUNG_S, respond
 from orch_runtime.protocol.leader.next_cluster_state import command
 from tests.protocol.test_differences import AT_50, AT_100, AT_150, restarted, saved
@@ -142,10 +141,3 @@ def test_a_job_with_a_wrong_file_fails_however_its_main_worker_ends(main_code):
     state = finished(job, A, B).dies(A, code=main_code).dies(B, code=0).decides().cluster_state
     assert state.status is JobStatus.FAILED
     assert state.failure.message.startswith("log.csv has a row twice")
-
-
-def test_the_end_is_repeated_for_a_dead_main_worker_even_if_no_test_for_it_was_recognized():
-    state = finished(saved(A, B), A, B, steps=150).cluster_state
-    assert not state.main_duties
-    (rollback,) = make_up_end(state, WALL, can_start=True).rollbacks
-    assert (rollback.checkpoint, rollback.reason) == (AT_150, REPEATS_END)

@@ -168,20 +168,20 @@ def wrong_end(cluster_state: ClusterState, result: Finished, wall: float) -> Fai
 def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) -> ClusterState:
     """Respond to a main worker (slot w0) that has died after training, before the end of the script.
 
-    New workers load the final checkpoint and run the code after training again, even if the script is not known to have
-    code that only the main worker runs. If that is impossible, a script with such code fails, and others get a warning.
+    If the script has code that only the main worker runs, new workers load the final checkpoint and run the code after
+    training again. The job fails if that is impossible. If the script has no such code, the user only gets a warning.
 
     Call this once all workers have exited. Returns the new cluster state.
     """
     assert cluster_state.finished is not None
+    if not cluster_state.main_duties:
+        warned = replace(cluster_state, warnings=(*cluster_state.warnings, INCOMPLETE))
+        return warned.with_event(wall, EventKind.INCOMPLETE, INCOMPLETE)
     finished = cluster_state.finished
     final = ("", *cluster_state.named_checkpoints)[-1]
     repeats = sum(rollback.reason == REPEATS_END for rollback in cluster_state.rollbacks)
     is_saved = bool(final) and step_and_view(final)[0] == finished.steps
     if not (can_start and is_saved and repeats < min(END_REPEATS, cluster_state.job.max_restarts)):
-        if not cluster_state.main_duties:
-            warned = replace(cluster_state, warnings=(*cluster_state.warnings, INCOMPLETE))
-            return warned.with_event(wall, EventKind.INCOMPLETE, INCOMPLETE)
         return replace(cluster_state, failure=Failure(_newest(cluster_state), "exit", INCOMPLETE, at=wall))
     restarted = roll_back(replace(cluster_state, finished=None, ended=()), final, REPEATS_END, wall)
     if finished.stopped:  # the script has ended early, which its checkpoint may not show
