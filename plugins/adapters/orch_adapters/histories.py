@@ -103,7 +103,7 @@ class Histories:
         return any("is_saved" in (self._recorded(name)[1] or ()) for name in names)
 
     def recover(self, return_to_checkpoint: Callable[[str], None]) -> None:
-        """If the newly loaded state lacks histories, return to a checkpoint, or else let the job fail at its end."""
+        """Get back the histories that the loaded state lacks from a checkpoint, or let the job fail at its end."""
         if not (self._has_gap or self._unsaved):
             return
         lost, self._unsaved = self._unsaved, []

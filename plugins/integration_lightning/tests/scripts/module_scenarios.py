@@ -141,7 +141,7 @@ class Buffer(Module):
 
 
 class KeepsObjects(Module):
-    """Its hook reads objects that `training_step` has made, and that orch cannot send."""
+    """A module whose hook reads objects that `training_step` has made, and that orch cannot send."""
 
     def __init__(self):
         super().__init__()
